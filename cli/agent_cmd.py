@@ -38,7 +38,8 @@ def agent_command(
 
     On the network, the agent requires mutual TLS and accepts only callers with a certificate for
     cw-snapshot-coordinator. With --user-socket or --standby-dir, it can do without the network: leave out
-    --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening.
+    --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening, and
+    reloads these three files when they change.
     """
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
@@ -54,6 +55,7 @@ def agent_command(
     server = None
     if node and listen and authority and certificate and key:
         from cw_snapshot.coordinator.node.agent import Agent
+        from cw_snapshot.coordinator.node.monitoring.checkup import reload_in_background
         from cw_snapshot.coordinator.node.server import serve
         from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 
@@ -62,6 +64,7 @@ def agent_command(
             note(f"this node is {identity.node}, as in its certificate, and not {node}")
         node = identity.node
         server = serve(Agent(node, context.settings), listen, identity, lambda: None)
+        reload_in_background(identity)
     else:
         from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 

@@ -7,6 +7,10 @@ import click
 from cw_snapshot.cli.base.groups import LazyGroup
 
 CLUSTER_COMMANDS = {
+    "init": "create a cluster's certificate authority",
+    "issue": "issue or renew the nodes' certificates",
+    "write": "write the cluster file",
+    "rotate": "replace the authority and all certificates",
     "check": "check a cluster file",
 }
 

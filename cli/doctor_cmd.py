@@ -1,4 +1,4 @@
-"""`cw-snapshot doctor`: check this machine."""
+"""`cw-snapshot doctor`: check this machine and its cluster."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import suppress
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.node.operations.cleanup import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -50,10 +51,10 @@ def _agent_for_users() -> Finding | None:
 
 def _print(findings: list[Finding]) -> None:
     for finding in findings:
-        click.echo(f"{_MARK[finding.severity]}  {finding.what}")
+        click.echo(f"{_MARK[finding.severity]}  {printable(finding.what)}")
         if finding.severity is not Severity.OK:
             if finding.evidence:
-                click.echo(f"        {finding.evidence}")
+                click.echo(f"        {printable(finding.evidence)}")
             if finding.fix:
                 click.echo(f"        fix: {finding.fix}")
 
@@ -62,7 +63,10 @@ def _print(findings: list[Finding]) -> None:
 @settings_options("repository", "cluster")
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: CommandContext, fix: bool) -> int:
-    """Check this machine, the configured repository and cluster file, and find leftovers of dead operations.
+    """Check this machine, the configured repository and cluster, and find leftovers of dead operations.
+
+    Of each node of the cluster it checks the name, certificate, version and clock, the ports between it and
+    other nodes, and that it reaches the same repository.
 
     Without root, it runs the checks that need none, and says whether an agent serves ordinary users.
     """

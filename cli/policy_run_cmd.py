@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -75,7 +76,12 @@ def run_command(
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note)
     healer, ends, takes = Healer(settings, shared), AllocationEndTimes(), RecoverableTakes(settings.state_dir)
-    numbers = PolicyMetrics(metrics_file, shared.supervisors.values(), takes.newest)
+    numbers = PolicyMetrics(
+        metrics_file,
+        shared.supervisors.values(),
+        takes.newest,
+        _expiries(settings) if metrics or metrics_file else dict,
+    )
     server: PageServer | None = None
 
     def work_for(document: PolicyDocument) -> CommandTaskExecutor:
@@ -115,6 +121,16 @@ def run_command(
             for line in server.addresses():
                 note(line)
         asyncio.run(work())
+
+
+def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
+    """Start to follow the expiry of the cluster's certificates, if there is a cluster."""
+    if settings.cluster is None:
+        return dict
+    from cw_snapshot.coordinator.diagnostics.certificate_expiry import CertificateExpiry
+
+    (expiry := CertificateExpiry(settings.cluster)).start()
+    return expiry.earliest
 
 
 def _try_store(settings: Settings) -> None:

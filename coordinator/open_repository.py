@@ -6,6 +6,7 @@ machine can read.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from cw_snapshot.coordinator.input_files import KEY
 from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MIN_KEY_FILE_SIZE, KeyFile, Passphrase, WrappingSecret
 
@@ -83,6 +85,15 @@ def repository_name(settings: Settings) -> str | None:
     it.
     """
     return settings.repository.partition("?")[0] if settings.repository else None
+
+
+def repository_fingerprint(url: str) -> str:
+    """Return the digest of a repository's config object, by which machines that lack its key can tell whether
+    they reach the same repository.
+
+    :raises RepositoryNotFoundError: there is none.
+    """
+    return hashlib.sha256(Repository.read_config(open_backend(url))).hexdigest()
 
 
 def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Repository:

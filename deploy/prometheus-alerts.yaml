@@ -69,3 +69,9 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} waits for one {{ $labels.kind }}"
           description: "`cw-snapshot links {{ $labels.job_id }}` shows the evidence."
+      - alert: CertificateExpires
+        expr: cw_snapshot_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warn}
+        annotations:
+          summary: "the certificate of the {{ $labels.kind }} {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
+          description: "`cw-snapshot doctor` lists all that expire soon, and says how to renew them."

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
 from cw_snapshot.coordinator.records.index.entries import RECENT
 from cw_snapshot.coordinator.records.jobs import local
 from cw_snapshot.coordinator.records.operations import expiry
+from cw_snapshot.coordinator.schedulers import host_lists
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import calls, connections
 from cw_snapshot.coordinator.standby import request, service
@@ -45,6 +46,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "nesting": [input_files.MAX_DEPTH],
         "values in a YAML file": [strict_yaml.MAX_VALUES],
         "characters of a job id, snapshot name or label": [MAX_IDENTITY_LENGTH],
+        "hosts in a list": [host_lists.MAX_HOSTS],
         "labels of a job": [local.MAX_LABELS],
         "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
         "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],

@@ -21,9 +21,9 @@ PROMISES = {
     "P12": "an operation's cost does not grow with the history or with other users' jobs",
 }
 FEATURES = {
-    "api", "cache", "cluster", "containers", "drill", "encryption", "etcd", "export", "files", "gpu",
-    "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report", "resume",
-    "s3", "standby", "users",
+    "api", "cache", "certificates", "cluster", "containers", "drill", "encryption", "etcd", "export", "files",
+    "gpu", "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report",
+    "resume", "s3", "standby", "users",
 }  # fmt: skip
 
 

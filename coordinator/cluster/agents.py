@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -35,6 +36,18 @@ waiting for the other nodes' answers.
 """
 _WITNESSES = 5
 _channels = count()
+_TLS_FAILURES = {
+    "Hostname Verification|is not in peer certificate": "its certificate is another node's",
+    "certificate has expired": "its certificate has expired, or its authority has",
+    "certificate is not yet valid": "its certificate is not valid yet, by this machine's clock",
+    "unsupported certificate purpose": "its certificate is not for a server",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is from an authority that this machine does not trust",
+    # In TLS 1.3 a client has finished its handshake before the server checks it, and gRPC sends no alert.
+    "^failed to connect(?!.*(andshake|remote host)).*(Socket closed|reset by peer|Broken pipe)|ALERT_": (
+        "it hangs up on this machine's certificate; it may trust another authority, or have a wrong clock"
+    ),
+}
+"""Patterns in gRPC's text about a failed call, and what each says about the agent."""
 
 
 class NoClusterError(CwError):
@@ -65,6 +78,18 @@ class NodeUnreachableError(CwError):
 
     code = "node-unreachable"
     exit_code = ExitCode.ABORTED
+
+
+class NodeCertificateError(NodeUnreachableError):
+    """Node {node} answers at {address}, but TLS fails: {why}.
+
+    Fix: compare that address and the node's ca.pem, node.pem and node.key with those that `cw-snapshot
+    cluster issue` has made for it; see docs/guides/cluster.md.
+
+    As with any agent that can't be asked, the node's jobs may still run.
+    """
+
+    code = "node-certificate"
 
 
 class AgentTooOldError(CwError):
@@ -121,15 +146,21 @@ class Cluster:
         """
         addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
         credentials = self.identity.client()
-        clients = {node: AgentClient(node, at, credentials, options) for node, at in addresses.items()}
+        clients = {
+            node: AgentClient(node, at, credentials, options, self.identity.client)
+            for node, at in addresses.items()
+        }
         try:
             yield clients
         finally:
-            wait_for(_close_all(clients.values()))
+            close_all(clients.values())
 
 
 class AgentClient:
-    """Calls the agent of one node over gRPC."""
+    """Calls the agent of one node over gRPC.
+
+    :param reload: returns the credentials for connecting again, which differ after a renewal.
+    """
 
     def __init__(
         self,
@@ -137,6 +168,7 @@ class AgentClient:
         address: str,
         credentials: grpc.ChannelCredentials,
         options: Sequence[tuple[str, int]] = (),
+        reload: Callable[[], grpc.ChannelCredentials] | None = None,
     ) -> None:
         self.node = node
         self.address = address
@@ -145,7 +177,17 @@ class AgentClient:
         name = ("grpc.ssl_target_name_override", node)
         # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
         chosen = dict([*service.KEEPALIVE, *options, ("grpc.enable_http_proxy", 0)])
-        self.channel = wait_for(_channel(address, credentials, [*chosen.items(), name]))
+        self._open = partial(_channel, address, options=[*chosen.items(), name])
+        self._credentials, self._reload, self._called = credentials, reload, False
+        self._channels = [wait_for(self._open(credentials))]
+
+    @property
+    def channel(self) -> grpc.aio.Channel:
+        return self._channels[-1]
+
+    async def close(self) -> None:
+        for channel in self._channels:
+            await channel.close()
 
     def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT, epoch: int = 0) -> wire.NodeFacts:
         """Ask for the node's cw-snapshot version, network interfaces and running jobs.
@@ -221,26 +263,46 @@ class AgentClient:
         answer: AnswerT = json.loads(reply.json)
         return answer
 
+    async def ask_async(
+        self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta
+    ) -> AnswerT:
+        """As :meth:`ask`, for :func:`ask_at_once`."""
+        reply = await self.call_async("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
+        answer: AnswerT = json.loads(reply.json)
+        return answer
+
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:
-        """Call a unary method of the agent, and wait for its reply.
+        if self._called:
+            self._follow_renewal()
+        self._called = True
+        return wait_for(self.call_async(name, request, limit))
+
+    def _follow_renewal(self) -> None:
+        """If the connection is lost and our certificates were renewed, use a new channel from now on. The
+        old one stays open, since other threads may be calling on it.
+        """
+        if self._reload and self.channel.get_state() is not grpc.ChannelConnectivity.READY:
+            with suppress(CwError):  # the call's own failure says more
+                if (credentials := self._reload()) is not self._credentials:
+                    self._credentials = credentials
+                    self._channels.append(wait_for(self._open(credentials)))
+
+    async def call_async(self, name: str, request: Any, limit: timedelta) -> Any:
+        """Call a unary method of the agent, and return its reply.
 
         :raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node.
         """
-
-        async def called() -> Any:
+        try:
             return await service.call(self.channel, name)(
                 request, timeout=limit.total_seconds(), metadata=self.metadata
             )
-
-        try:
-            return wait_for(called())
         except grpc.RpcError as error:
             raise self.error_of(error) from error
 
     def error_of(self, error: grpc.RpcError) -> CwError:
         """Convert the error of a failed gRPC call into a `CwError`: the one that the agent raised, or one
-        saying that the agent is too old or unreachable.
+        saying that the agent is too old, fails in TLS, or is unreachable.
         """
         call: Any = error  # grpc.aio errors carry the call's status
         details = call.details() or ""
@@ -248,6 +310,9 @@ class AgentClient:
             return remote_errors.from_text(details, self.node)
         if call.code() is grpc.StatusCode.UNIMPLEMENTED:
             return AgentTooOldError(node=self.node)
+        for pattern, why in _TLS_FAILURES.items():
+            if re.search(pattern, details):
+                return NodeCertificateError(node=self.node, address=self.address, why=why)
         return NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
 
 
@@ -276,8 +341,11 @@ async def _channel(
             del os.environ["GRPC_VERBOSITY"]
 
 
-async def _close_all(clients: Iterable[AgentClient]) -> None:
-    await asyncio.gather(*(client.channel.close() for client in clients))
+def close_all(clients: Iterable[AgentClient]) -> None:
+    async def close() -> None:
+        await asyncio.gather(*(client.close() for client in clients))
+
+    wait_for(close())
 
 
 _ASKED_AT_ONCE = 128
@@ -304,6 +372,23 @@ def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = Fals
         return dict(zip(questions, pool.map(one, questions.values()), strict=True))
     finally:
         pool.shutdown(wait=not only_reads)
+
+
+def ask_at_once(calls: Mapping[_K, Awaitable[_T]]) -> dict[_K, _T | CwError]:
+    """As :func:`ask_all`, but begin all calls together, and without threads. So one timeout passes however
+    many nodes are silent.
+    """
+
+    async def one(call: Awaitable[_T]) -> _T | CwError:
+        try:
+            return await call
+        except CwError as error:
+            return error
+
+    async def every() -> list[_T | CwError]:
+        return await asyncio.gather(*map(one, calls.values()))
+
+    return dict(zip(calls, wait_for(every()), strict=True))
 
 
 def ask_each(

@@ -28,20 +28,23 @@ def check_repository(settings: Settings) -> Finding:
 
 
 def check_cluster(settings: Settings) -> list[Finding]:
-    """Read the configured cluster file. As root, also test that restored connections reach its nodes."""
+    """Read the configured cluster file. As root, also check its nodes, and the network to them."""
     if settings.cluster is None:
         return []
     from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+    from cw_snapshot.coordinator.diagnostics.cluster_checks import check_nodes
     from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
 
     try:
-        nodes = Cluster.load(settings.cluster).nodes
+        cluster = Cluster.load(settings.cluster)
     except CwError as error:
         return [_finding("cluster-file", Severity.REFUSAL, error)]
-    valid = Finding(
-        "cluster-file", Severity.OK, f"cluster file {settings.cluster} lists {len(nodes)} node(s)"
-    )
-    return [valid, *(check_flows(settings.cluster) if os.geteuid() == 0 else ())]
+    what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
+    findings = [Finding("cluster-file", Severity.OK, what)]
+    if os.geteuid() == 0:
+        findings += check_nodes(cluster, settings.repository)
+        findings += check_flows(settings.cluster)
+    return findings
 
 
 def _finding(code: str, severity: Severity, error: CwError | OSError) -> Finding:

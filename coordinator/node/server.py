@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
+from cw_snapshot.coordinator.node.monitoring import checkup
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
@@ -82,6 +83,7 @@ def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[],
     except RuntimeError as error:
         raise PortTakenError(address=address) from error
     agent.start_services(address)
+    checkup.note_listener(identity, address)
     server.start()
     agent.workers.warm(_WARM_AFTER)
     ready()

@@ -7,12 +7,13 @@ from __future__ import annotations
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
-FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.REMOVE, topics.SOCKETS)
+FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.REMOVE, topics.SOCKETS, REPOSITORY)
 """The kinds of question that an agent also answers when the coordinator acts for a user other than root. The
 coordinator checks that the job belongs to that user; before removing a job's records, the agent checks again.
 """
@@ -74,6 +75,15 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node.monitoring import wait_times
 
         return topics.WAITS.answered_by(wait_times.of_tree)
+    if topic in (CHECKUP, PORTS, REPOSITORY):
+        from cw_snapshot.coordinator.node.monitoring import checkup
+
+        checks: dict[str, TopicHandler[Any, JsonObject]] = {
+            CHECKUP: CHECKUP.answered_by(checkup.checkup),
+            PORTS: PORTS.answered_by(checkup.ports),
+            REPOSITORY: REPOSITORY.answered_by(checkup.repository),
+        }
+        return checks[topic]
     if topic == topics.FLOW_ECHO:
         from cw_snapshot.coordinator.node.monitoring import flow_probe
 

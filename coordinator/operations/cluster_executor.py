@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
+from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.operations import failures, incarnations
@@ -70,6 +71,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
@@ -312,6 +314,10 @@ class ClusterExecutor(Executor):
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable_seconds(self.settings.state_dir, request.job)
+
+    def repository_findings(self) -> Mapping[str, Finding]:
+        url = self.settings.repository
+        return (repository_findings(self._clients, url) if url else None) or {}
 
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]

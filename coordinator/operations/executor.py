@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import interruptible
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.tcp import in_transit
 from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 from cw_snapshot.storage.catalog.repository import Repository
@@ -265,6 +266,10 @@ class Executor(ABC):
         None.
         """
         return None
+
+    def repository_findings(self) -> Mapping[str, Finding]:
+        """Return a refusal for each node of the operation that can't store snapshots in our repository."""
+        return {}
 
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]

@@ -101,8 +101,11 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
         driver = _phase_driver(request, executor, None, ChunkIndex(()))
         done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
         executor.raise_take_failure(done, "")
+        unusable = executor.repository_findings()
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
     kept = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
+    for name, node in zip(plans, executor.nodes, strict=True):
+        kept[name] += [unusable[node].to_json()] if node in unusable else []
     plans = {name: {**plan, "findings": kept[name]} for name, plan in plans.items()}
     return TakePlan(request.job, plans, executor.tree_report)
 

@@ -60,6 +60,7 @@ class PolicyMetrics:
     :param supervisors: the state of each job that is recovered or migrated automatically; read at each
         update.
     :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
+    :param expiries: the first expiry of each kind of certificate, by kind and node.
     """
 
     def __init__(
@@ -67,7 +68,9 @@ class PolicyMetrics:
         textfile: Path | None = None,
         supervisors: Iterable[JobSupervisor] = (),
         recoverable: Callable[[], dict[str, float]] = dict,
+        expiries: Callable[[], dict[tuple[str, str], float]] = dict,
     ) -> None:
+        self._expiries = expiries
         self._supervisors, self._recoverable = supervisors, recoverable
         self._textfile = textfile
         self._registry = CollectorRegistry()
@@ -80,6 +83,7 @@ class PolicyMetrics:
         """Recompute the metrics of the watched jobs, and publish them."""
         families = [*_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())]
         families += _healing_families(self._supervisors)
+        families += _expiry_families(self._expiries())
         self._families = families
         self.publish(families)
         if self._textfile is not None:
@@ -119,6 +123,18 @@ def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, floa
             phases.add_metric((*labels, phase), seconds)
     yield from gauges.values()
     yield from (takes, failures, deleted, phases)
+
+
+def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]:
+    if expiries:
+        name, text = (
+            "certificate_expiry_timestamp_seconds",
+            "When the first certificate of this kind expires.",
+        )
+        family = GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=("kind", "node"))
+        for labels, end in expiries.items():
+            family.add_metric(labels, end)
+        yield family
 
 
 def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:

@@ -9,6 +9,9 @@ from enum import Enum
 
 from cw_snapshot.coordinator.protocol import deadlines
 
+PING, PONG = b"cw-ping-1?", b"cw-ping-1!"
+"""The datagram with which `doctor` tests an agent's UDP port, and the reply, which is no longer."""
+
 
 class ProbeResult(Enum):
     """Whether a TCP connection to an agent's port was accepted, refused or not answered. Each value is a

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import stat
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
@@ -14,7 +15,7 @@ from typing import Any
 import grpc
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
 
 from cw_snapshot._certificates import hosts_of, is_signed_by
@@ -26,7 +27,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class CertificateError(CwError):
     """{path} can't be used: {why}
 
-    Fix: docs/guides/cluster.md says how to issue and renew a cluster's certificates.
+    Fix: `cw-snapshot cluster issue` makes and renews a cluster's certificates; see docs/guides/cluster.md.
     """
 
     code = "certificate"
@@ -168,8 +169,9 @@ class TlsIdentity:
         if self.node and not _covers(names := _names(chain[0]), self.node):
             why = f"it is for {', '.join(names) or 'no host'}, but this node's name (--node) is {self.node}"
             raise CertificateError(path=self.certificate, why=why)
-        if self.key.stat().st_mode & stat.S_IROTH:
-            warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
+        with suppress(OSError):  # it is just being replaced
+            if self.key.stat().st_mode & stat.S_IROTH:
+                warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
         return found
 
     def _check_dates(self, found: TlsFiles) -> None:
@@ -178,11 +180,6 @@ class TlsIdentity:
             if not begin <= datetime.now(UTC) <= end:
                 why = f"it is valid from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC, and not now"
                 raise CertificateError(path=path, why=why)
-
-
-def fingerprint(certificate: x509.Certificate) -> str:
-    """Return a certificate's SHA-256, by which machines compare the authorities that they trust."""
-    return certificate.fingerprint(hashes.SHA256()).hex()
 
 
 def common_names(certificate: x509.Certificate) -> list[str]:

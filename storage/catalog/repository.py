@@ -144,11 +144,7 @@ class Repository:
         :raises ConfigDamagedError: its config object is damaged.
         """
         backend = where if isinstance(where, Backend) else open_backend(where)
-        if backend.head(layout.CONFIG) is None:
-            with suppress(ObjectMissingError):
-                backend.get_range(layout.CONFIG)  # reports a missing bucket
-            raise RepositoryNotFoundError(store=backend.location)
-        data = layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
+        data = cls.read_config(backend)
         opened = UnlockedKey(b"", None)
 
         def unlock(repository_id: str) -> bytes:
@@ -160,6 +156,18 @@ class Repository:
         if keys and config.master is None:
             raise NotEncryptedError(store=backend.location)
         return cls(backend, config, opened.key_id)
+
+    @staticmethod
+    def read_config(backend: Backend) -> bytes:
+        """Return the config object as it is stored.
+
+        :raises RepositoryNotFoundError: there is no repository.
+        """
+        if backend.head(layout.CONFIG) is None:
+            with suppress(ObjectMissingError):
+                backend.get_range(layout.CONFIG)  # reports a missing bucket
+            raise RepositoryNotFoundError(store=backend.location)
+        return layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
 
     # --- snapshots --------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome
+from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE, DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import tree_stores
@@ -121,7 +121,9 @@ class MigrationWatchdog:
                     renewals.append((question, asker))
                     continue
                 with self._warning_of_errors():
-                    if reply := migration_outcome.answer_datagram(
+                    if question == port_probe.PING:
+                        link.sendto(port_probe.PONG, asker)
+                    elif reply := migration_outcome.answer_datagram(
                         question[: migration_outcome.MAX_BYTES],
                         self._decisions.key,
                         lambda op: self._decisions.write(op, MigrationOutcome.ENDED),

@@ -428,7 +428,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
         Straggler("none"),
     )
     supervisor.witness_margin = 0
-    metrics = PolicyMetrics(supervisors=[supervisor])
+    metrics = PolicyMetrics(supervisors=[supervisor], expiries=lambda: {("node", "n1"): 1.0})
     metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"

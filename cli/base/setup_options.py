@@ -1,0 +1,109 @@
+"""What the commands that set up a cluster share: their options, and the lines that say what to do next."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, absolute
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.coordinator.settings import CONFIG_FILE
+from cw_snapshot.errors import UsageError
+
+ETC = Path(CONFIG_FILE).parent
+"""Where the agent's systemd unit expects its files."""
+AUTHORITY_DAYS, CERTIFICATE_DAYS = 3650, 365
+DAYS, PORT = click.IntRange(1, 36500), click.IntRange(1, 65535)
+Step = tuple[str, Sequence[str]]
+"""What to do next, and the commands that do it."""
+
+folder_option = click.option(
+    "--dir",
+    "folder",
+    type=GivenPath(),
+    default=ETC,
+    metavar="DIR",
+    callback=lambda _context, _option, path: absolute(path),
+    help=f"The folder of the authority and of what it issues ({ETC}).",
+)
+
+
+def host_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the argument and the options that :func:`named_hosts` takes, and --port."""
+    for decorate in (
+        click.argument("hosts", nargs=-1),
+        click.option("--port", type=PORT, metavar="PORT", help="The agents' port (as issued, or 7431)."),
+        click.option("--exclude", metavar="HOSTS", help="Leave these nodes out."),
+        click.option("--partition", metavar="NAME", help="Slurm's nodes in this partition."),
+        click.option("--slurm", is_flag=True, help="All of Slurm's nodes, at their NodeAddr."),
+    ):
+        function = decorate(function)
+    return function
+
+
+def named_hosts(
+    hosts: Sequence[str], slurm: bool, partition: str | None, exclude: str | None, more: Collection[str] = ()
+) -> dict[str, str]:
+    """Return the nodes that the command line names, with the addresses that it gives.
+
+    :param more: further nodes.
+    """
+    from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, slurm_hosts
+
+    if partition is not None and not partition.strip():
+        raise UsageError(what="--partition needs a name")
+    found = dict.fromkeys(more, "")
+    if slurm or partition:
+        found |= slurm_hosts(partition)
+    found |= {name: address or found.get(name, "") for name, address in parse_hosts(hosts).items()}
+    for name in parse_hosts([exclude or ""]):
+        if found.pop(name, None) is None:
+            raise UsageError(what=f"--exclude: {name} is not among the nodes")
+    return found
+
+
+def command_line(words: str, folder: Path) -> str:
+    return f"cw-snapshot cluster {words}" + ("" if folder == ETC else f" --dir {quote(str(folder))}")
+
+
+def for_each(folder: Path, kind: str, hosts: Collection[str] | None, line: str) -> str:
+    """Return a shell command that runs `line` for some hosts, with each name in place of `{}`.
+
+    :param kind: `nodes` or `etcd`, the folder with these hosts' files.
+    :param hosts: None for all.
+    """
+    listing = f"ls {quote(str(folder / kind))}" if hosts is None else f"printf '%s\\n' {' '.join(hosts)}"
+    return f"{listing} | xargs -P 32 -I{{}} {line}"
+
+
+def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, *, new: bool = False) -> str:
+    """Return a shell command that copies hosts' files to them. Only `new` nodes get agent.env, to which
+    somebody may have added since.
+    """
+    source = quote(str(folder / kind)) + "/{}/"
+    if kind == "etcd":
+        return for_each(folder, kind, hosts, f"rsync -rcog --chown=etcd: --mkpath {source} {{}}:{ETC}/etcd/")
+    return for_each(
+        folder, kind, hosts, f"rsync -rc {'' if new else '--exclude agent.env '}{source} {{}}:{ETC}/"
+    )
+
+
+def report(
+    context: CommandContext, name: str, document: Mapping[str, Any], done: str, steps: Sequence[Step]
+) -> None:
+    """Print what a command has done, and what to do next."""
+
+    def text() -> None:
+        click.echo(done)
+        for index, (what, lines) in enumerate(steps):
+            click.echo(f"{'Then' if index else 'Next,'} {what}{':' if lines else '.'}")
+            for line in lines:
+                click.echo(f"  {line}")
+
+    context.emit(
+        name, {**document, "next": [{"what": what, "commands": lines} for what, lines in steps]}, text
+    )

@@ -1,0 +1,114 @@
+"""`cw-snapshot cluster issue`: issue or renew the files of nodes, etcd members and the coordinator."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from pathlib import Path
+from shlex import quote
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
+from cw_snapshot.cli.base.setup_options import (
+    CERTIFICATE_DAYS,
+    DAYS,
+    Step,
+    command_line,
+    copy_command,
+    folder_option,
+    for_each,
+    host_options,
+    named_hosts,
+    report,
+)
+from cw_snapshot.errors import ExitCode, UsageError
+
+
+@command(
+    "issue",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    meanings={ExitCode.REFUSED: "Slurm did not list its nodes", ExitCode.NOT_FOUND: "there is no authority"},
+)
+@settings_options()
+@folder_option
+@host_options
+@click.option("--etcd", metavar="HOSTS", help="Issue the files of these etcd members too.")
+@click.option("--all", "everybody", is_flag=True, help="Renew all that were issued before.")
+@click.option(
+    "--days", type=DAYS, default=CERTIFICATE_DAYS, metavar="N", help="How long they are valid (365)."
+)
+def issue_command(
+    context: CommandContext,
+    folder: Path,
+    slurm: bool,
+    partition: str | None,
+    exclude: str | None,
+    port: int | None,
+    hosts: tuple[str, ...],
+    etcd: str | None,
+    everybody: bool,
+    days: int,
+) -> None:
+    """Issue or renew the certificates of the nodes HOSTS, and the coordinator's.
+
+    Each node gets a folder DIR/nodes/NAME with what its systemd unit expects in /etc/cw-snapshot. A renewal
+    keeps the key. A node's address is looked up by its name, unless it is given.
+
+    \b
+    cw-snapshot cluster issue 'gpu[001-128]'
+    cw-snapshot cluster issue 'gpu[1-8]=10.0.0.[11-18]' --etcd 'admin[1-3]'
+    cw-snapshot cluster issue --partition train
+    cw-snapshot cluster issue --all
+    """
+    with heavy_imports():
+        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
+        from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, resolve
+        from cw_snapshot.coordinator.schedulers.host_lists import compress
+
+    with (setup := SetupFolder(folder)).locked():
+        before, members_before = setup.nodes(), setup.etcd_members()
+        nodes = setup.endpoints(
+            named_hosts(hosts, slurm, partition, exclude, before if everybody else ()), port
+        )
+        named = dict.fromkeys(members_before if everybody else (), "") | parse_hosts([etcd or ""])
+        members = resolve(named, members_before)
+        if not (nodes or members or everybody):
+            raise UsageError(what="name the nodes, or give --slurm, --partition, --etcd or --all")
+        end = setup.issue(nodes, members, timedelta(days=days))
+
+    steps: list[Step] = []
+    new = [node for node, endpoint in nodes.items() if before.get(node) != endpoint]
+    renewed = [node for node in nodes if before.get(node) == nodes[node]]
+    count = len(before.keys() | nodes.keys())
+    if new:
+        some = None if len(new) == count else new
+        start = for_each(
+            folder,
+            "nodes",
+            some,
+            "ssh {} 'systemctl enable cw-snapshot-agent; systemctl restart cw-snapshot-agent'",
+        )
+        steps.append(
+            (
+                "copy the nodes' files, and start the agents",
+                [copy_command(folder, "nodes", some, new=True), start],
+            )
+        )
+    if renewed:
+        copy = copy_command(folder, "nodes", None if len(renewed) == count else renewed)
+        steps.append(("copy the renewed files, which the agents reload by themselves", [copy]))
+    if members:
+        what = "copy the etcd members' files, and start them as docs/guides/cluster-store.md says"
+        steps.append((what, [copy_command(folder, "etcd", members)]))
+    if new or members.items() - members_before.items() or not setup.cluster_file.exists():
+        option = f" --etcd {quote(compress({**members_before, **members}))}" if members else ""
+        steps.append(("write the cluster file", [command_line(f"write{option}", folder)]))
+    else:
+        steps.append(("copy coordinator.pem to the other machines that run commands, if there are any", []))
+    whom = [f"{len(nodes)} node(s)", *([f"{len(members)} etcd member(s)"] if members else [])]
+    done = (
+        f"Issued the files of {', '.join(whom)} and the coordinator in {folder}, valid until {end:%Y-%m-%d}."
+    )
+    document = {"folder": str(folder), "nodes": nodes, "etcd": members, "expires": end.isoformat()}
+    report(context, "cluster-issue", document, done, steps)

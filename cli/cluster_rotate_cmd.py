@@ -1,0 +1,90 @@
+"""`cw-snapshot cluster rotate`: replace a cluster's authority and all certificates, while jobs run."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
+from cw_snapshot.cli.base.setup_options import (
+    AUTHORITY_DAYS,
+    CERTIFICATE_DAYS,
+    DAYS,
+    Step,
+    command_line,
+    copy_command,
+    folder_option,
+    report,
+)
+from cw_snapshot.errors import ExitCode, UsageError
+
+_STEPS = {
+    "begin": ("Created a new authority; ca.pem now has both.", "ca.pem", "switch"),
+    "switch": (
+        "Issued new keys and certificates from the new authority.",
+        "coordinator.pem and .key",
+        "finish",
+    ),
+    "finish": ("Removed the old authority from ca.pem.", "ca.pem", ""),
+}
+"""For each step: what it does, which files it changes for a coordinator, and the next step."""
+
+
+@command(
+    "rotate",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    meanings={
+        ExitCode.REFUSED: "it is too early for this step; nothing was changed",
+        ExitCode.NOT_FOUND: "there is no authority",
+    },
+)
+@settings_options()
+@folder_option
+@click.option(
+    "--days",
+    type=DAYS,
+    metavar="N",
+    help="The life of the new authority (3650), or of the certificates (365).",
+)
+@click.option("--force", is_flag=True, help="Don't check that all hosts have the files of the step before.")
+@click.argument("step", type=click.Choice(list(_STEPS)), metavar="STEP")
+def rotate_command(context: CommandContext, folder: Path, days: int | None, force: bool, step: str) -> None:
+    """Replace the authority and all keys and certificates, while jobs run.
+
+    After each STEP, copy the files to the hosts as it says. The second and the third refuse until every agent
+    and etcd member in the cluster file has those of the step before.
+
+    \b
+    begin   create a new authority, and trust both
+    switch  give everybody a key and certificate of the new one
+    finish  stop trusting the old one
+    """
+    with heavy_imports():
+        from cw_snapshot.coordinator.cluster_setup import rotation
+        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
+
+    if days and step == "finish":
+        raise UsageError(what="--days is for the steps `begin` and `switch`")
+    with (setup := SetupFolder(folder)).locked():
+        own = setup.cluster_file
+        asked = None if force else own if own.exists() else context.settings.cluster or own
+        if step == "begin":
+            rotation.begin(setup, timedelta(days=days or AUTHORITY_DAYS))
+        elif step == "switch":
+            rotation.switch(setup, timedelta(days=days or CERTIFICATE_DAYS), asked)
+        else:
+            rotation.finish(setup, asked)
+    done, changed, following = _STEPS[step]
+    steps: list[Step] = [
+        ("copy the nodes' files, which the agents reload by themselves", [copy_command(folder, "nodes")])
+    ]
+    if setup.etcd_members():
+        what = "copy the etcd members' files, and restart one member after the other"
+        steps.append((what, [copy_command(folder, "etcd")]))
+    steps.append((f"copy {changed} to the other machines that run commands, if there are any", []))
+    last = command_line(f"rotate {following}", folder) if following else "cw-snapshot doctor"
+    steps.append(("go on" if following else "check the cluster", [last]))
+    report(context, "cluster-rotate", {"folder": str(folder), "step": step}, done, steps)

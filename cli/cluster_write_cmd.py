@@ -1,0 +1,103 @@
+"""`cw-snapshot cluster write`: write the cluster file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from shlex import quote
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
+from cw_snapshot.cli.base.setup_options import (
+    PORT,
+    Step,
+    command_line,
+    folder_option,
+    host_options,
+    named_hosts,
+    report,
+)
+from cw_snapshot.errors import ExitCode, UsageError
+
+
+@command(
+    "write",
+    ExitCode.REFUSED,
+    meanings={ExitCode.REFUSED: "the file would lose nodes, or Slurm did not list its nodes"},
+)
+@settings_options()
+@folder_option
+@host_options
+@click.option("--spares", metavar="HOSTS", help="The only nodes that may replace others (default: any idle).")
+@click.option("--witnesses", metavar="HOSTS", help="The nodes that keep leases, if you want to choose them.")
+@click.option("--etcd", metavar="HOSTS", help="Keep the cluster's state in the etcd with these members.")
+@click.option("--etcd-port", type=PORT, default=2379, metavar="PORT", help="Their port for clients (2379).")
+@click.option("--force", is_flag=True, help="Remove the nodes that are not named from an existing file.")
+def write_command(
+    context: CommandContext,
+    folder: Path,
+    slurm: bool,
+    partition: str | None,
+    exclude: str | None,
+    port: int | None,
+    hosts: tuple[str, ...],
+    spares: str | None,
+    witnesses: str | None,
+    etcd: str | None,
+    etcd_port: int,
+    force: bool,
+) -> None:
+    """Write the cluster file, DIR/cluster.json, with the nodes HOSTS.
+
+    Without HOSTS, --slurm or --partition, it lists all nodes that `cluster issue` has issued files for. Of an
+    existing file, whatever you don't give stays.
+
+    \b
+    cw-snapshot cluster write --spares 'gpu[127-128]'
+    cw-snapshot cluster write --partition train --etcd 'admin[1-3]'
+    """
+    with heavy_imports():
+        from cw_snapshot.coordinator.cluster_file import ClusterFile
+        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
+        from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, resolve, with_port
+        from cw_snapshot.coordinator.cluster_setup.new_cluster_file import write_cluster_file
+        from cw_snapshot.coordinator.schedulers.host_lists import compress
+
+    setup = SetupFolder(folder)
+    issued, path = setup.nodes(), setup.cluster_file
+    named = named_hosts(hosts, slurm, partition, exclude, () if hosts or slurm or partition else issued)
+    spare_hosts = parse_hosts([spares or ""])
+    for name, address in spare_hosts.items():
+        if name not in named and (address or name in issued):
+            named[name] = address
+    if not named:
+        raise UsageError(what=f"name the nodes, or give --slurm: no node's files were issued in {folder}")
+    members = resolve(parse_hosts([etcd or ""]), setup.etcd_members())
+    gains_store = bool(members) and path.exists() and not ClusterFile.load(path).store
+    file = write_cluster_file(
+        path,
+        setup.endpoints(named, port),
+        spares=None if spares is None else list(spare_hosts),
+        witnesses=None if witnesses is None else list(parse_hosts([witnesses])),
+        etcd=[with_port(address, etcd_port) for address in members.values()],
+        force=force,
+    )
+
+    steps: list[Step] = []
+    if (other := [node for node, at in file.nodes.items() if issued.get(node) != at]) and setup.has_authority:
+        what = f"issue the files of {compress(other)}, which have none for these addresses"
+        steps.append((f"{what}, with `{command_line('issue', folder)}`", []))
+    if context.settings.cluster != path:
+        steps.append(
+            (
+                "name it, here or as `cluster:` in config.yaml",
+                [f"export CW_SNAPSHOT_CLUSTER={quote(str(path))}"],
+            )
+        )
+    if gains_store:
+        steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))
+    steps.append(("check the cluster", ["cw-snapshot doctor"]))
+    shown = "any idle node" if file.spares is None else compress(file.spares) or "none"
+    done = f"Wrote {path}: nodes: {compress(file.nodes)}; spares: {shown}."
+    document = {"file": str(path), "nodes": file.nodes, "spares": file.spares}
+    report(context, "cluster-write", document, done, steps)

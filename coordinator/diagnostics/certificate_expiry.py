@@ -1,0 +1,56 @@
+"""When a cluster's certificates expire, for the policy runner's metrics."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.diagnostics.node_checkups import certificates_of
+from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
+from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson
+from cw_snapshot.coordinator.trusted_paths import warn_once
+
+_INTERVAL = timedelta(minutes=10)
+
+
+class CertificateExpiry:
+    """Follows the expiry of this machine's certificate, the agents' and their authority's."""
+
+    def __init__(self, cluster_file: Path) -> None:
+        self._cluster_file = cluster_file
+        self._nodes: dict[str, CertificatesJson] = {}
+        """What each node last said. One whose certificate has expired can say nothing more."""
+        self._earliest: dict[tuple[str, str], float] = {}
+
+    def start(self) -> None:
+        threading.Thread(target=self._follow, name="expiry", daemon=True).start()
+
+    def earliest(self) -> dict[tuple[str, str], float]:
+        """Return the first expiry of each kind of certificate, by kind and by the node that has it."""
+        return self._earliest
+
+    def refresh(self) -> None:
+        cluster = Cluster.load(self._cluster_file)
+        ours = certificates_json(cluster.identity)
+        # In Kubernetes every node has a runner, and all certificates expire with the authority.
+        if "KUBERNETES_SERVICE_HOST" not in os.environ:
+            known = self._nodes | certificates_of(cluster)
+            self._nodes = {node: known[node] for node in cluster.nodes if node in known}
+        earliest = {("coordinator", ""): ours["expires"]}
+        earliest["authority", ""] = min(one["authority_expires"] for one in (ours, *self._nodes.values()))
+        if self._nodes:
+            first = min(self._nodes, key=lambda node: self._nodes[node]["expires"])
+            earliest["node", first] = self._nodes[first]["expires"]
+        self._earliest = earliest
+
+    def _follow(self) -> None:
+        while True:
+            try:
+                self.refresh()
+            except Exception as error:  # the last values stay
+                warn_once(f"the certificates' expiry is not known: {error}")
+            time.sleep(_INTERVAL.total_seconds())

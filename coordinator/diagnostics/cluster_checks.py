@@ -1,0 +1,212 @@
+"""`doctor`'s checks of a whole cluster: names, certificates, versions, clocks, ports and the repository.
+
+Each check judges the answers that node_checkups.py has collected. Nodes with the same problem share one
+finding, whose evidence names them.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from importlib.metadata import version
+
+from cw_snapshot._certificates import COORDINATOR
+from cw_snapshot.coordinator.cluster.agents import (
+    CALL_TIMEOUT,
+    Cluster,
+    NodeCertificateError,
+    NodeUnreachableError,
+)
+from cw_snapshot.coordinator.diagnostics import node_checkups
+from cw_snapshot.coordinator.diagnostics.node_checkups import Clients, NodeCheckup, answered
+from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
+from cw_snapshot.coordinator.open_repository import repository_fingerprint
+from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson, PortsAnswer, RepositoryAnswer
+from cw_snapshot.coordinator.protocol.tls import common_names
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity, refusal
+
+EXPIRY_WARNING = timedelta(days=30)
+MAX_SKEW = timedelta(seconds=2)
+"""A clock that NTP keeps is never off by this much."""
+_OURS = "this machine"
+_TOO_OLD = ("unknown-topic", "agent-too-old")
+_UPGRADE = "install the same version of cw-snapshot on all machines, and restart the agents"
+_SAME_REPOSITORY = "mount the same file system at that path on every node, or give each access to the bucket"
+_MOST_SHOWN = 8
+"""How many different details one finding lists."""
+
+NodeFindings = Iterator[tuple[str, Finding]]
+"""Findings, each with the node that it is about."""
+
+
+def check_nodes(cluster: Cluster, repository: str | None, limit: timedelta = CALL_TIMEOUT) -> list[Finding]:
+    """Check all nodes of a cluster, in four rounds of questions. Agents that are too old for a question are
+    named, and checked as far as they can be.
+
+    :param limit: how long a node may take for an answer, besides what the number of nodes adds.
+    """
+    try:
+        ours = certificates_json(cluster.identity)
+        if COORDINATOR not in common_names(cluster.identity.current().certificate):
+            what = f"{cluster.identity.certificate} is not for {COORDINATOR}, so no agent accepts it"
+            return [refusal("certificates", what, "", "name the coordinator's files in the cluster file")]
+    except CwError as error:
+        return [refusal("certificates", error.message, "", error.fix)]
+    with cluster.connect(list(cluster.nodes)) as clients:
+        described = node_checkups.describe(clients, limit)
+        facts = answered(described)
+        asked = node_checkups.checkups({node: clients[node] for node in facts}, limit, listen=True)
+        checkups = answered(asked)
+        current = {node: clients[node] for node in checkups}
+        ports = {node: one.answer["port"] for node, one in checkups.items()}
+        probed = node_checkups.probe_ports(current, ports, cluster.witnesses, limit)
+        stores = repository_findings(current, repository, limit) if repository else None
+    certificates = {_OURS: ours} | {node: one.answer["certificates"] for node, one in checkups.items()}
+    first = min(one["expires"] for one in certificates.values())
+    tested = f"{len(checkups)} node(s)"
+    findings = _summary("agents", f"{len(facts)} agent(s) answer under their names", _agents(described))
+    findings += _summary(
+        "certificates", f"the first certificate expires on {_day(first)}", _expiry(certificates)
+    )
+    if facts:
+        same = f"{len(facts)} agent(s) have this version, {version('cw-snapshot')}"
+        findings += _summary("versions", same, _versions(facts, asked))
+    if checkups:
+        agree = f"the clocks of {tested} are within {MAX_SKEW.total_seconds():g} s of this machine's"
+        findings += _summary("clocks", agree, _clocks(checkups))
+    if len(checkups) > 1:
+        findings += _summary("ports", f"TCP and UDP pass between {tested}", _ports(probed))
+    if checkups and stores is not None:
+        findings += _summary("node-repository", f"{tested} can write to the same repository", stores.items())
+    return findings
+
+
+def _summary(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> list[Finding]:
+    """Merge the findings that differ only in node and evidence. Without any, return one that says so."""
+    alike: dict[Finding, dict[str, list[str]]] = {}
+    for node, finding in found:
+        alike.setdefault(replace(finding, evidence=""), {}).setdefault(finding.evidence, []).append(node)
+    merged = []
+    for finding, details in alike.items():
+        lines = [compress(nodes) + (f": {detail}" if detail else "") for detail, nodes in details.items()]
+        if rest := [node for nodes in list(details.values())[_MOST_SHOWN:] for node in nodes]:
+            lines[_MOST_SHOWN:] = [f"also {compress(rest)}"]
+        merged.append(replace(finding, evidence="; ".join(lines)))
+    return merged or [Finding(code, Severity.OK, all_well)]
+
+
+def _reason(error: CwError) -> str:
+    """Return what an error says, without the node's name and address."""
+    if isinstance(error, NodeUnreachableError):
+        return re.sub(r"^.*ipv[46]:\S+ ", "", error.fields["why"])
+    return error.plain if isinstance(error, RemoteError) else error.message
+
+
+def _agents(described: Mapping[str, wire.NodeFacts | CwError]) -> NodeFindings:
+    for node, facts in described.items():
+        if isinstance(facts, NodeCertificateError):
+            yield node, refusal("certificates", "TLS fails with some agents", _reason(facts), facts.fix)
+        elif isinstance(facts, NodeUnreachableError):
+            yield node, refusal("agents", "some agents don't answer", _reason(facts), facts.fix)
+        elif isinstance(facts, CwError):
+            yield node, refusal("agents", "some agents answer with an error", _reason(facts), facts.fix)
+        elif facts.node != node:
+            what = "some agents have another name than in the cluster file"
+            fix = "set AGENT_NODE in the node's agent.env, or --node, to its name in the cluster file"
+            yield node, refusal("agents", what, f"calls itself {facts.node}", fix)
+
+
+def _day(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d}"
+
+
+def _expiry(certificates: Mapping[str, CertificatesJson]) -> NodeFindings:
+    soon, within = time.time() + EXPIRY_WARNING.total_seconds(), f"within {EXPIRY_WARNING.days} days"
+    for node, one in certificates.items():
+        problems = []
+        if one["authority_expires"] < soon:
+            fix = "replace it with `cw-snapshot cluster rotate`; see docs/guides/cluster.md"
+            problems.append((f"the authority expires {within}", f"on {_day(one['authority_expires'])}", fix))
+        elif one["expires"] < soon:
+            fix = "`cw-snapshot cluster issue --all` renews them; agents reload them by themselves"
+            problems.append((f"some certificates expire {within}", f"on {_day(one['expires'])}", fix))
+        if one["not_loaded"]:
+            what = "some agents keep their old certificates, since the new files are bad"
+            problems.append((what, one["not_loaded"], "copy the node's files again"))
+        for problem in problems:
+            yield node, Finding("certificates", Severity.WARNING, *problem)
+
+
+def _versions(
+    facts: Mapping[str, wire.NodeFacts], asked: Mapping[str, NodeCheckup | CwError]
+) -> NodeFindings:
+    ours = version("cw-snapshot")
+    for node, answer in asked.items():
+        theirs = facts[node].version
+        if isinstance(answer, CwError) and answer.code in _TOO_OLD:
+            what = "some agents are too old to check their expiry, clock, ports and repository"
+            yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
+        elif isinstance(answer, CwError):
+            yield node, refusal("agents", "some agents could not be checked", _reason(answer), answer.fix)
+        elif theirs != ours:
+            what = f"some agents have another version than this machine's {ours}"
+            yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
+
+
+def _clocks(checkups: Mapping[str, NodeCheckup]) -> NodeFindings:
+    what = "some clocks differ from this machine's, which misleads logs, retention and TLS"
+    for node, one in checkups.items():
+        if abs(one.ahead) > MAX_SKEW.total_seconds():
+            how = f"{abs(one.ahead):.0f} s {'ahead' if one.ahead > 0 else 'behind'}"
+            yield node, Finding("clocks", Severity.WARNING, what, how, "run NTP on all machines")
+
+
+def _ports(probed: Mapping[str, PortsAnswer | CwError]) -> NodeFindings:
+    tcp = "TCP is blocked between some nodes, so migrations fail, and takes store common data again"
+    udp = "UDP is blocked between some nodes, so leases run out, and migrations are refused"
+    for node, answer in probed.items():
+        if isinstance(answer, CwError):
+            yield node, refusal("ports", "some agents could not test ports", _reason(answer), answer.fix)
+            continue
+        for what, peers, ports in (
+            (tcp, answer["tcp"], "every TCP port"),
+            (udp, answer["udp"], "the UDP port"),
+        ):
+            if peers:
+                fix = f"let the nodes reach {ports} of each other's agent address"
+                yield node, Finding("ports", Severity.WARNING, what, f"can't reach {compress(peers)}", fix)
+
+
+def repository_findings(
+    clients: Clients, url: str, limit: timedelta = CALL_TIMEOUT
+) -> dict[str, Finding] | None:
+    """Return a refusal for each node that can't store snapshots in this machine's repository. Return None if
+    this machine can't read it either, which is reported elsewhere.
+    """
+    with suppress(CwError, OSError):
+        ours = repository_fingerprint(url)
+        answers = node_checkups.repositories(clients, url, limit)
+        return {node: found for node, answer in answers.items() if (found := _repository(answer, ours))}
+    return None
+
+
+def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None:
+    if isinstance(answer, CwError):
+        if answer.code in _TOO_OLD:
+            return None
+        what, evidence = "a node can't reach the repository", _reason(answer)
+    elif answer["fingerprint"] != ours:
+        what, evidence = "a node has another repository in the place of ours", ""
+    elif answer["unwritable"]:
+        what, evidence = "a node can't write to the repository", answer["unwritable"]
+    else:
+        return None
+    return refusal("node-repository", what, evidence, _SAME_REPOSITORY)

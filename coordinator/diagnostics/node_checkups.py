@@ -1,0 +1,132 @@
+"""Asking all nodes of a cluster about their setup. Each question goes to all at once, so silent nodes cost
+one timeout together. cluster_checks.py judges the answers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TypeVar
+
+import grpc
+
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, ask_at_once, close_all
+from cw_snapshot.coordinator.protocol.messages.checkup import (
+    CHECKUP,
+    PORTS,
+    REPOSITORY,
+    CertificatesJson,
+    CheckupAnswer,
+    CheckupQuestion,
+    PeerJson,
+    PortsAnswer,
+    PortsQuestion,
+    RepositoryAnswer,
+    RepositoryQuestion,
+)
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.errors import CwError
+
+_PER_NODE = timedelta(milliseconds=5)
+"""What each node adds to a question's timeout: this machine's share of a TLS handshake and of a call."""
+_T = TypeVar("_T")
+Clients = Mapping[str, AgentClient]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeCheckup:
+    """A node's answer, with the times on our clock between which it was given."""
+
+    answer: CheckupAnswer
+    asked: float
+    answered: float
+
+    @property
+    def ahead(self) -> float:
+        """The seconds by which the node's clock is certainly ahead of ours; negative if it is behind. A slow
+        answer makes this smaller, never larger.
+        """
+        theirs = self.answer["time"]
+        return theirs - min(max(theirs, self.asked), self.answered)
+
+
+def answered(answers: Mapping[str, _T | CwError]) -> dict[str, _T]:
+    return {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+
+
+def _timeout(clients: Clients, limit: timedelta) -> timedelta:
+    return limit + len(clients) * _PER_NODE
+
+
+def describe(clients: Clients, limit: timedelta = CALL_TIMEOUT) -> dict[str, wire.NodeFacts | CwError]:
+    """Ask for the nodes' names and versions, which agents of every release tell."""
+    request, timeout = wire.DescribeRequest(), _timeout(clients, limit)
+    return ask_at_once({node: one.call_async("Describe", request, timeout) for node, one in clients.items()})
+
+
+def describe_with(
+    credentials: grpc.ChannelCredentials, hosts: Mapping[str, tuple[str, str]]
+) -> dict[str, wire.NodeFacts | CwError]:
+    """As :func:`describe`, with credentials that are in no file.
+
+    :param hosts: for each, the name that its certificate must have, and its HOST:PORT.
+    """
+    clients = {host: AgentClient(name, address, credentials) for host, (name, address) in hosts.items()}
+    try:
+        return describe(clients)
+    finally:
+        close_all(clients.values())
+
+
+def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, NodeCheckup | CwError]:
+    """Ask for the nodes' clocks and certificates.
+
+    :param listen: each node also opens a port, for long enough that :func:`probe_ports` can follow.
+    """
+    timeout = _timeout(clients, limit)
+
+    async def ask(client: AgentClient) -> NodeCheckup:
+        asked, seconds = time.time(), 3 * timeout.total_seconds() if listen else 0
+        answer = await client.ask_async(CHECKUP, CheckupQuestion(listen=seconds), timeout)
+        return NodeCheckup(answer, asked, time.time())
+
+    return ask_at_once({node: ask(client) for node, client in clients.items()})
+
+
+def certificates_of(cluster: Cluster) -> dict[str, CertificatesJson]:
+    """Return the certificates of those nodes that answer, and are new enough to."""
+    with cluster.connect(list(cluster.nodes)) as clients:
+        found = answered(checkups(clients, CALL_TIMEOUT, listen=False))
+    return {node: one.answer["certificates"] for node, one in found.items()}
+
+
+def probe_ports(
+    clients: Clients, ports: Mapping[str, int], witnesses: Collection[str], limit: timedelta
+) -> dict[str, PortsAnswer | CwError]:
+    """Let each node in `ports` try TCP and UDP to the next one and to one halfway around the list, and UDP to
+    the witnesses. So every node is tested in both directions, at a cost that is linear in their number.
+    """
+    nodes, calls = list(ports), {}
+    for index, node in enumerate(nodes):
+        tried = {other: 0 for other in witnesses if other in ports}
+        for other in (nodes[(index + step) % len(nodes)] for step in (1, len(nodes) // 2)):
+            tried[other] = ports[other]
+        peers = [
+            PeerJson(node=other, address=clients[other].address, port=port)
+            for other, port in tried.items()
+            if other != node
+        ]
+        question = PortsQuestion(peers=peers, seconds=limit.total_seconds() / 2)
+        calls[node] = clients[node].ask_async(PORTS, question, _timeout(clients, limit))
+    return ask_at_once(calls)
+
+
+def repositories(
+    clients: Clients, url: str, limit: timedelta = CALL_TIMEOUT
+) -> dict[str, RepositoryAnswer | CwError]:
+    """Ask what the nodes find at the repository's path or URL."""
+    question = RepositoryQuestion(url=url, seconds=limit.total_seconds())
+    timeout = _timeout(clients, 2 * limit)
+    return ask_at_once({node: one.ask_async(REPOSITORY, question, timeout) for node, one in clients.items()})

@@ -1,0 +1,159 @@
+"""An agent's answers to `doctor`, and the thread that reloads its certificates."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.open_repository import repository_fingerprint
+from cw_snapshot.coordinator.protocol import port_probe
+from cw_snapshot.coordinator.protocol.messages.checkup import (
+    CertificatesJson,
+    CheckupAnswer,
+    CheckupQuestion,
+    PeerJson,
+    PortsAnswer,
+    PortsQuestion,
+    RepositoryAnswer,
+    RepositoryQuestion,
+)
+from cw_snapshot.coordinator.protocol.migration_outcome import datagram_socket
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.trusted_paths import warn_once
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends.urls import open_backend
+
+RELOAD_INTERVAL = timedelta(seconds=2)
+_PINGS = 4
+"""How many datagrams must be lost in a row before a UDP port counts as blocked."""
+_served: tuple[TlsIdentity, str]
+"""This agent's TLS files, and the HOST:PORT that it listens on."""
+
+
+class RepositorySilentError(CwError):
+    """The repository has not answered within {seconds:g} s.
+
+    Fix: check its mount on this node, or the network to it.
+    """
+
+    code = "repository-silent"
+    exit_code = ExitCode.UNREACHABLE
+
+
+def note_listener(identity: TlsIdentity, address: str) -> None:
+    """Note this agent's TLS files and HOST:PORT, for its answers."""
+    global _served
+    _served = identity, address
+
+
+def reload_in_background(identity: TlsIdentity) -> None:
+    """Give new connections the newest good content of the TLS files, for as long as this process lives."""
+    threading.Thread(target=_follow, args=(identity,), name="certificates", daemon=True).start()
+
+
+def _follow(identity: TlsIdentity) -> None:
+    used = identity.current()
+    while True:
+        time.sleep(RELOAD_INTERVAL.total_seconds())
+        try:
+            before, used = used, identity.current()
+        except Exception as error:  # a later file may be good
+            warn_once(f"no coordinator can connect: {error}")
+            continue
+        if used is not before:
+            logging.getLogger(__name__).warning(
+                "reloaded the certificates: valid until %s; trusted authorities: %d",
+                f"{used.certificate.not_valid_after_utc:%Y-%m-%d}",
+                len(used.authorities),
+            )
+
+
+def certificates_json(identity: TlsIdentity) -> CertificatesJson:
+    """Reload an identity's files, and describe those in use."""
+    used, not_loaded = identity.current(), ""
+    try:
+        identity.check_successor()
+    except CwError as error:
+        not_loaded = error.message
+    return {
+        "expires": used.certificate.not_valid_after_utc.timestamp(),
+        "authority_expires": used.authority.not_valid_after_utc.timestamp(),
+        "not_loaded": not_loaded,
+    }
+
+
+def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> CheckupAnswer:
+    identity, address = _served
+    certificates, port = certificates_json(identity), 0
+    if question["listen"]:
+        host = address.rpartition(":")[0].strip("[]") or None
+        family, *_, own = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        # Nothing is accepted or read: the kernel completes the handshakes.
+        listener = socket.create_server(own, family=family, dualstack_ipv6=host == "::")
+        port = listener.getsockname()[1]
+        closing = threading.Timer(question["listen"], listener.close)
+        closing.daemon = True
+        closing.start()
+    return {"time": time.time(), "certificates": certificates, "port": port}
+
+
+def ports(_node: str, _settings: Settings, question: PortsQuestion) -> PortsAnswer:
+    peers, seconds = question["peers"], question["seconds"]
+    with ThreadPoolExecutor(2 * len(peers) or 1) as pool:
+        tcp = {peer["node"]: pool.submit(_connects, peer, seconds) for peer in peers if peer["port"]}
+        udp = {peer["node"]: pool.submit(_answers_ping, peer, seconds) for peer in peers}
+    return {
+        "tcp": [node for node, passed in tcp.items() if not passed.result()],
+        "udp": [node for node, passed in udp.items() if not passed.result()],
+    }
+
+
+def _connects(peer: PeerJson, seconds: float) -> bool:
+    host = peer["address"].rpartition(":")[0].strip("[]")
+    with suppress(OSError), socket.create_connection((host, peer["port"]), seconds):
+        return True
+    return False
+
+
+def _answers_ping(peer: PeerJson, seconds: float) -> bool:
+    with suppress(OSError):
+        link, address = datagram_socket(peer["address"])
+        with link:
+            link.settimeout(seconds / _PINGS)
+            for _ in range(_PINGS):
+                link.sendto(port_probe.PING, address)
+                with suppress(TimeoutError):
+                    return link.recv(len(port_probe.PONG)) == port_probe.PONG
+    return False
+
+
+def repository(_node: str, _settings: Settings, question: RepositoryQuestion) -> RepositoryAnswer:
+    """Look at the repository in a thread of its own, which a dead mount may block for ever."""
+    answer: Future[RepositoryAnswer] = Future()
+
+    def look() -> None:
+        try:
+            answer.set_result(_look_at(question["url"]))
+        except Exception as error:
+            answer.set_exception(error)
+
+    threading.Thread(target=look, name="repository", daemon=True).start()
+    try:
+        return answer.result(question["seconds"])
+    except TimeoutError:
+        raise RepositorySilentError(seconds=question["seconds"]) from None
+
+
+def _look_at(url: str) -> RepositoryAnswer:
+    fingerprint = repository_fingerprint(url)
+    try:
+        open_backend(url).check_writable()
+    except CwError as error:
+        return {"fingerprint": fingerprint, "unwritable": error.message}
+    return {"fingerprint": fingerprint, "unwritable": ""}

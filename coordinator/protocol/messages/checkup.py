@@ -1,0 +1,65 @@
+"""The questions with which `doctor` checks a cluster's nodes; topics.py explains topics."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import Topic
+
+
+class CheckupQuestion(TypedDict):
+    listen: float
+    """For so many seconds, keep a TCP port open for other nodes to test; 0 for none."""
+
+
+class CertificatesJson(TypedDict):
+    expires: float
+    """When the certificate in use expires, in seconds since 1970."""
+    authority_expires: float
+    not_loaded: str
+    """Why the files on the disk are not those in use; empty if they are."""
+
+
+class CheckupAnswer(TypedDict):
+    time: float
+    """The node's clock, in seconds since 1970."""
+    certificates: CertificatesJson
+    port: int
+    """A port that the kernel has chosen, as it does for takes and migrations; 0 if none was asked for."""
+
+
+class PeerJson(TypedDict):
+    node: str
+    address: str
+    """HOST:PORT of its agent, which is sent a datagram."""
+    port: int
+    """Another TCP port of that host, to connect to; 0 for none."""
+
+
+class PortsQuestion(TypedDict):
+    peers: list[PeerJson]
+    seconds: float
+
+
+class PortsAnswer(TypedDict):
+    """The peers that could not be reached, by protocol."""
+
+    tcp: list[str]
+    udp: list[str]
+
+
+class RepositoryQuestion(TypedDict):
+    url: str
+    seconds: float
+
+
+class RepositoryAnswer(TypedDict):
+    fingerprint: str
+    """Of the repository that the node finds at that URL."""
+    unwritable: str
+    """Why the node can't write to it; empty if it can."""
+
+
+CHECKUP: Topic[CheckupQuestion, CheckupAnswer] = Topic("checkup")
+PORTS: Topic[PortsQuestion, PortsAnswer] = Topic("ports")
+REPOSITORY: Topic[RepositoryQuestion, RepositoryAnswer] = Topic("repository")
