@@ -86,7 +86,8 @@ def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, 
     """
     source = quote(str(folder / kind)) + "/{}/"
     if kind == "etcd":
-        return for_each(folder, kind, hosts, f"rsync -rcog --chown=etcd: --mkpath {source} {{}}:{ETC}/etcd/")
+        options = f"-rco --chown=etcd --rsync-path='mkdir -p {ETC} && rsync'"
+        return for_each(folder, kind, hosts, f"rsync {options} {source} {{}}:{ETC}/etcd/")
     return for_each(
         folder, kind, hosts, f"rsync -rc {'' if new else '--exclude agent.env '}{source} {{}}:{ETC}/"
     )

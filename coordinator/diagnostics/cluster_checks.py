@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -47,10 +47,16 @@ NodeFindings = Iterator[tuple[str, Finding]]
 """Findings, each with the node that it is about."""
 
 
-def check_nodes(cluster: Cluster, repository: str | None, limit: timedelta = CALL_TIMEOUT) -> list[Finding]:
+def check_nodes(
+    cluster: Cluster,
+    repository: str | None,
+    out_of_service: Collection[str] = (),
+    limit: timedelta = CALL_TIMEOUT,
+) -> list[Finding]:
     """Check all nodes of a cluster, in four rounds of questions. Agents that are too old for a question are
     named, and checked as far as they can be.
 
+    :param out_of_service: the nodes that are off or drained. That they don't answer is only a warning.
     :param limit: how long a node may take for an answer, besides what the number of nodes adds.
     """
     try:
@@ -72,7 +78,9 @@ def check_nodes(cluster: Cluster, repository: str | None, limit: timedelta = CAL
     certificates = {_OURS: ours} | {node: one.answer["certificates"] for node, one in checkups.items()}
     first = min(one["expires"] for one in certificates.values())
     tested = f"{len(checkups)} node(s)"
-    findings = _summary("agents", f"{len(facts)} agent(s) answer under their names", _agents(described))
+    findings = _summary(
+        "agents", f"{len(facts)} agent(s) answer under their names", _agents(described, set(out_of_service))
+    )
     findings += _summary(
         "certificates", f"the first certificate expires on {_day(first)}", _expiry(certificates)
     )
@@ -110,10 +118,13 @@ def _reason(error: CwError) -> str:
     return error.plain if isinstance(error, RemoteError) else error.message
 
 
-def _agents(described: Mapping[str, wire.NodeFacts | CwError]) -> NodeFindings:
+def _agents(described: Mapping[str, wire.NodeFacts | CwError], out_of_service: set[str]) -> NodeFindings:
     for node, facts in described.items():
         if isinstance(facts, NodeCertificateError):
             yield node, refusal("certificates", "TLS fails with some agents", _reason(facts), facts.fix)
+        elif isinstance(facts, NodeUnreachableError) and node in out_of_service:
+            what, fix = "some nodes that are off or drained don't answer", "check again when they are back"
+            yield node, Finding("agents", Severity.WARNING, what, "", fix)
         elif isinstance(facts, NodeUnreachableError):
             yield node, refusal("agents", "some agents don't answer", _reason(facts), facts.fix)
         elif isinstance(facts, CwError):

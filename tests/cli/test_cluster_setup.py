@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import random
+import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +14,10 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.cluster_file import ClusterFile
+from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
 from cw_snapshot.coordinator.protocol.tls import TlsFiles, TlsIdentity
+from cw_snapshot.lab.etcd import LabEtcd
 from tests.cli.conftest import Run
 
 NODES = "gpu[01-03]=127.0.0.[11-13]"
@@ -158,3 +164,41 @@ def test_the_steps_of_a_rotation(cluster: Run, etc: Path) -> None:
     assert (etc / "etcd/e1/ca.pem").read_bytes() == (etc / "ca.pem").read_bytes()
     assert all(after[path] != key and key in after.values() for path, key in before.items())
     assert {path.stat().st_mode & 0o777 for path in after} == {0o600}
+
+
+def test_a_rotation_waits_for_etcd_and_its_client_follows(cluster: Run, etc: Path, tmp_path: Path) -> None:
+    def waits_for_etcd(step: str) -> bool:
+        refused = cluster("rotate", step)  # the node has no agent
+        assert refused.code == 3
+        return "etcd at" in refused.err
+
+    def copy_and_restart() -> None:
+        server.kill()
+        for source, name in (("etcd/e1/ca", "ca"), ("etcd/e1/etcd", "e1"), ("etcd-root", "root")):
+            for path in etc.glob(f"{source}.*"):
+                shutil.copy(path, server.certificates / f"{name}{path.suffix}")
+        server.revive() if server.folder.exists() else server.create()
+
+    address = "127.{}.{}.1".format(*random.SystemRandom().sample(range(16, 255), 2))
+    fast = ["--heartbeat-interval=20", "--election-timeout=200"]
+    server = LabEtcd(tmp_path / "etcd", tmp_path / "copied", {"e1": address}, port=23790, options=fast)
+    server.certificates.mkdir()
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        cluster("issue", "n1=127.0.0.1", "--port", str(closed.getsockname()[1]), "--etcd", f"e1={address}")
+        cluster("write", "--etcd", "e1", "--etcd-port", "23790")
+        store = EtcdStore(ClusterFile.read(etc / "cluster.json").store)
+        try:
+            copy_and_restart()
+            store.update("kept.json", lambda _: {"a": 1})
+            cluster("rotate", "begin")
+            for step in ("switch", "finish"):
+                assert waits_for_etcd(step)
+                copy_and_restart()
+                assert not waits_for_etcd(step)
+                assert cluster("rotate", step, "--force").code == 0
+            copy_and_restart()
+            assert store.get("kept.json").document == {"a": 1}
+        finally:
+            server.kill()
+            shutil.rmtree(server.folder, ignore_errors=True)

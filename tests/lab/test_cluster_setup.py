@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -35,6 +36,7 @@ node=$1; shift; line="$*"
 [[ $line = rsync* ]] && exec sh -c "${line//\\/etc\\/cw-snapshot/$ROOTS/$node}"
 [[ $line = *"systemctl restart cw-snapshot-agent"* ]] && touch "$ROOTS/$node/started"
 """
+POLICY = "version: 1\npolicies: [{name: a, selector: {job_id: job}, triggers: [on_signal]}]\n"
 RENEWED = """
 import sys, time
 from pathlib import Path
@@ -56,6 +58,7 @@ class Machines:
         self.engine, self.lab = engine, lab
         self.etc, self.roots, programs = (engine.folder / name for name in ("etc", "roots", "bin"))
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
+        self.runner: subprocess.Popen[bytes] | None = None
         self.roots.mkdir()
         programs.mkdir()
         (programs / "ssh").write_text(SSH)
@@ -125,9 +128,9 @@ def machines(engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch)
         bare.setattr(agents, "start_missing", lambda *_, **__: [])
         made = Machines(engine, make_lab(nodes=3, nics=1))
     yield made
-    for agent in made.agents.values():
-        agent.kill()
-        agent.communicate()
+    for daemon in filter(None, (made.runner, *made.agents.values())):
+        daemon.kill()
+        daemon.communicate()
 
 
 def quick_start(machines: Machines) -> None:
@@ -158,6 +161,13 @@ def test_the_quick_start_and_a_rotation_beneath_a_leased_job(machines: Machines)
     ok("run", "--job-id", "job", "--nodes", "n1,n2", "--lease", "30s", "--", sys.executable, "-c", COUNTER)
     before, old = trees(), machines.engine.folder / "old"
     subprocess.run(["cp", "-a", machines.etc, old], check=True)
+    policy, metrics = machines.engine.folder / "policy.yaml", machines.engine.folder / "metrics.prom"
+    policy.write_text(POLICY)
+    line = [*machines.inside("n1"), COMMAND, "policy", "run", policy, "--metrics-file", metrics]
+    with (machines.roots / "runner.log").open("w") as log:
+        machines.runner = subprocess.Popen(line, env=machines.engine.environment, stderr=log)
+    for label in ('kind="node"', 'job_id="job"'):
+        eventually(label, lambda label=label: metrics.exists() and label in metrics.read_text())
 
     done = ok("cluster", "rotate", "begin")
     for step, lack in (
@@ -175,7 +185,9 @@ def test_the_quick_start_and_a_rotation_beneath_a_leased_job(machines: Machines)
     for node in machines.agents:  # without being asked
         eventually("it reloads", lambda node=node: machines.log(node).endswith("trusted authorities: 1\n"))
 
-    assert ok("take", "job", "--json").json["nodes"] == ["n1", "n2"]
+    assert not machines.engine.snapshots()
+    machines.runner.send_signal(signal.SIGUSR1)
+    eventually("the runner takes the job", machines.engine.snapshots)
     assert trees() == before and len(before) == 2
     (old / "ca.pem").write_bytes((machines.etc / "ca.pem").read_bytes())
     shut_out = machines.on_n1("take", "job", "--plan", "--json", "--cluster", old / "cluster.json")

@@ -160,6 +160,8 @@ def test_todays_command_with_nodes_of_the_release(installed: Command, engine: En
         today("run", "--job-id", "job", *NODES, *RANKS, "--", *COUNTER)
         assert_counts_on(engine, 2)
         today("take --plan", "job")
+        found = {one["code"]: one for one in today("doctor", exits=None)["findings"]}
+        assert found["agents"]["severity"] == "ok" and "too old" in found["versions"]["what"]
         take_and_restore(today, *SWAPPED)
         today("stop", "job")
 

@@ -165,6 +165,11 @@ def test_equal_findings_are_grouped(site: Site) -> None:
     ]
 
 
+def test_a_node_out_of_service_may_be_silent(site: Site) -> None:
+    site.closed_port("n1")
+    assert site.problems(out_of_service=["n1"]) == [("agents", "WARNING", "n1")]
+
+
 def test_this_machine_s_own_files(site: Site) -> None:
     short = CertificateAuthority.create("short", timedelta(days=3))
     for pair, authority, what in (
