@@ -42,9 +42,33 @@ def check_cluster(settings: Settings) -> list[Finding]:
     what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
     findings = [Finding("cluster-file", Severity.OK, what)]
     if os.geteuid() == 0:
+        findings += check_store(settings)
         findings += check_nodes(cluster, settings.repository)
         findings += check_flows(settings.cluster)
     return findings
+
+
+def check_store(settings: Settings) -> list[Finding]:
+    """Examine the cluster's store, if the cluster file names one."""
+    from cw_snapshot.coordinator.cluster_store.opening import open_store
+
+    try:
+        store = open_store(settings)
+    except CwError as error:
+        return [_finding("cluster-store", Severity.REFUSAL, error)]
+    if not store.shared:
+        return []
+    health = store.health()
+    state = Finding("cluster-store", Severity.OK, f"the cluster's store, {store.name}: {health.summary}")
+    if not health.usable:
+        what = f"the cluster's store, {store.name}, can't be used"
+        fix = "see docs/guides/cluster-store.md. Running jobs go on without it."
+        state = Finding("cluster-store", Severity.REFUSAL, what, health.summary, fix)
+    return [
+        *([state] if health.usable or not health.failures else []),
+        *(Finding("cluster-store", Severity.REFUSAL, what) for what in health.failures),
+        *(Finding("cluster-store", Severity.WARNING, what) for what in health.warnings),
+    ]
 
 
 def _finding(code: str, severity: Severity, error: CwError | OSError) -> Finding:

@@ -26,11 +26,13 @@ from cw_snapshot.coordinator.cluster_store.interface import (
     HoldLostError,
     StoreConflictError,
 )
+from cw_snapshot.coordinator.diagnostics.settings_checks import check_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.errors import InternalError, LimitError
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import LabEtcd
+from cw_snapshot.snapshot.findings import Severity
 from tests.coordinator.cluster_store.contract import SharedStoreContract
 from tests.engine import eventually
 from tests.etcd import EmptyEtcd, running_etcd
@@ -242,7 +244,9 @@ def test_a_small_etcd_without_authentication(tmp_path: Path) -> None:
         store = EmptyEtcd.on(server, tmp_path).store()
         found = store.health()
         assert found.usable and "of 2 MiB are used" in found.summary
-        assert ["etcdctl auth enable" in line for line in found.failures] == [True]
+        works, open_to_all = check_store(EmptyEtcd.on(server, tmp_path).settings(tmp_path))
+        assert (works.severity, open_to_all.severity) == (Severity.OK, Severity.REFUSAL)
+        assert "etcdctl auth enable" in open_to_all.what
         with pytest.raises(LimitError, match="max-request-bytes"):
             store.put(KEY, {"a": "x" * 600_000}, None)
 

@@ -12,6 +12,7 @@ import pytest
 from google.protobuf import descriptor_pb2
 from grpc_tools import protoc
 
+from cw_snapshot.coordinator.cluster_store.etcd import etcd_subset_pb2
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import frames, remote_errors
 from cw_snapshot.coordinator.protocol.wire.broker import BrokerGoneError, WireBroker, answer_claim
@@ -21,17 +22,17 @@ from cw_snapshot.errors import ExitCode, InternalError
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES
 from cw_snapshot.storage.interfaces import Claim
 
-PROTO = Path(__file__).parents[4] / "coordinator" / "protocol" / "wire"
 
-
-def test_the_generated_code_is_that_of_the_schema(tmp_path: Path) -> None:
+@pytest.mark.parametrize("module", [wire, etcd_subset_pb2])
+def test_the_generated_code_is_that_of_the_schema(tmp_path: Path, module) -> None:
     """Else: scripts/generate-protocol."""
     target = tmp_path / "set"
     included = resources.files(grpc_tools) / "_proto"
-    words = ["protoc", f"-I{PROTO}", f"-I{included}", f"--descriptor_set_out={target}", "agent.proto"]
+    folder, name = Path(module.__file__).parent, module.DESCRIPTOR.name
+    words = ["protoc", f"-I{folder}", f"-I{included}", f"--descriptor_set_out={target}", name]
     assert protoc.main(words) == 0
     compiled = descriptor_pb2.FileDescriptorSet.FromString(target.read_bytes()).file[0]
-    generated = descriptor_pb2.FileDescriptorProto.FromString(wire.DESCRIPTOR.serialized_pb)
+    generated = descriptor_pb2.FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
     assert _text(compiled) == _text(generated)
 
 
