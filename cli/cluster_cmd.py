@@ -12,6 +12,10 @@ CLUSTER_COMMANDS = {
     "write": "write the cluster file",
     "rotate": "replace the authority and all certificates",
     "check": "check a cluster file",
+    "nodes": "list the nodes, and which are spares, drained or off",
+    "drain": "take nodes out of service",
+    "resume": "put repaired nodes back in service",
+    "publish": "make this machine's nodes and spares those of the cluster",
 }
 
 

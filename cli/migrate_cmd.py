@@ -40,8 +40,9 @@ if TYPE_CHECKING:
     type=NodeNames(),
     multiple=True,
     metavar="C,D",
-    help="One node for each of --from. Default: idle nodes on which the job has never been.",
+    help="One node for each of --from. Default: spares, as for `recover`.",
 )
+@click.option("--if-idle", is_flag=True, help="Refuse a node of --to that runs another job.")
 @click.option(
     "--interface", metavar="NAME", help="The network interface that sends the memory (the source's first)."
 )
@@ -61,6 +62,7 @@ def migrate_command(
     context: CommandContext,
     sources: tuple[list[str], ...],
     destinations: tuple[list[str], ...],
+    if_idle: bool,
     interface: str | None,
     plan: bool,
     force: bool,
@@ -76,7 +78,8 @@ def migrate_command(
     Memory is copied while the job runs; only what has changed since then is sent in the pause. The other
     ranks keep their processes and connections. No repository is needed.
 
-    With --or-restart or --drain, the job's scheduler is asked for the new nodes and told about the old ones.
+    Without --to, or with --or-restart or --drain, the job's scheduler is asked for the new nodes and told
+    about the old ones.
     """
     if (or_restart or drain) and (settle or plan):
         raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
@@ -93,20 +96,15 @@ def migrate_command(
         settle_migration(context, job, assume_dead)
         return
     nodes = nodes_of(context, job)
-    from cw_snapshot.coordinator.migration.migrate import migrate
     from cw_snapshot.coordinator.migration.plan import MigrationRequest
     from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+    from cw_snapshot.coordinator.recovery.evacuate import EvacuationOptions, evacuate
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
     request = MigrationRequest(job, old, new, interface, force)
     with TerminalProgress() as display:
-        if or_restart or drain:
-            from cw_snapshot.coordinator.recovery.evacuate import EvacuationOptions, evacuate
-
-            report = evacuate(request, EvacuationOptions(or_restart, gpu, drain), site, display)
-        else:
-            report = migrate(request, site, display, plan_only=plan)
+        report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
     if not force and plan and (bad := refusals(report.findings)):
         raise MigrationRefusedError(bad)
     for finding in merge_similar(report.findings):

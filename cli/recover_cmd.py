@@ -14,6 +14,7 @@ from cw_snapshot.cli.base.parameters import plan_option, renamed_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -22,6 +23,12 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.recovery.reports import RecoverReport
 
 _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "command": "this command began"}
+_STATES = {
+    "running": "it runs, and has lost no node",
+    "stopped": "it was stopped; `cw-snapshot restore latest:{job} --nodes …` resumes it",
+    "finished": "it has finished with exit status 0",
+    "failed": "it has lost no node, but has failed with exit status {failed}; see `cw-snapshot logs {job}`",
+}
 
 
 @command(
@@ -47,6 +54,7 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
     metavar="A,B",
     help="Spares to choose from. Default: ask the scheduler.",
 )
+@click.option("--if-idle", is_flag=True, help="Pass over those of --spares that run another job.")
 @click.option(
     "--assume-dead",
     multiple=True,
@@ -86,6 +94,7 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
 def recover_command(
     context: CommandContext,
     spares: list[str] | None,
+    if_idle: bool,
     assume_dead: tuple[str, ...],
     broken: tuple[str, ...],
     drain: str | None,
@@ -118,7 +127,9 @@ def recover_command(
     dead, failed = _nodes(assume_dead), _nodes(broken)
     for node in (*(spares or ()), *failed):
         cluster.address(node)
-    request = RecoverRequest(job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan)
+    request = RecoverRequest(
+        job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan, if_idle
+    )
     with TerminalProgress() as display:
         report = Recovery(request, context.settings, cluster, display, note).run()
     for line in report.notes:
@@ -144,19 +155,25 @@ def _pattern(text: str) -> re.Pattern[str]:
 
 
 def _print(report: RecoverReport) -> None:
+    from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
+
     if report.snapshot is None:
-        click.echo(f"job {report.job} needs no recovery: it is whole, was stopped, or has ended by itself")
+        failed = ", ".join(f"{code} on {node}" for node, code in report.exit_codes.items())
+        why = _STATES[report.state or "running"].format(job=report.job, failed=failed)
+        click.echo(f"job {report.job} needs no recovery: {why}")
         return
-    lost = ", ".join(report.lost_nodes)
+    lost = f"lost {', '.join(report.lost_nodes)}" if report.lost_nodes else "was down"
     goes = "goes on" if report.recovered else "would go on"
-    click.echo(f"job {report.job} lost {lost}, and {goes} from {report.snapshot} ({report.level})")
+    click.echo(f"job {report.job} {lost}, and {goes} from {report.snapshot} ({report.level})")
+    answering = {node: LOSS_CAUSES[cause] for node, cause in report.causes.items() if cause != "silent"}
+    for line in reasons_by_node(answering):
+        click.echo(f"  {line}")
     for tree in report.trees:
         if tree["from"] != tree["to"]:
             click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
-    steps = "" if report.redone_steps is None else f", {report.redone_steps} steps"
-    click.echo(f"  work to do again: about {report.redone_seconds:.0f} s{steps}")
+    click.echo(f"  work to do again: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
     since = _SINCE[report.death_timed_by or "command"]
     if report.death_to_first_step_seconds is not None:
         click.echo(f"  first step {report.death_to_first_step_seconds:.1f} s after {since}")
     elif report.recovered:
-        click.echo(f"  running {report.death_to_running_seconds:.1f} s after {since}; no step is printed")
+        click.echo(f"  running {report.death_to_running_seconds:.1f} s after {since}; no step seen yet")

@@ -202,6 +202,10 @@ def restore_command(
     if plan:
         context.answer("restore-plan", report.to_json(), lambda: _print_plan(report))
         return
+    if nodes:
+        from cw_snapshot.coordinator.schedulers.membership import after_placement
+
+        after_placement(context.settings, nodes)
     for line in report.notes:
         note(f"note: {line}")
     context.emit("restore", report.to_json(), lambda: _print_report(report, contained=into is not None))

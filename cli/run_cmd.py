@@ -65,6 +65,10 @@ def run_command(
     job.refuse_if_id_in_use(assume_dead)
     started = job.start(request, interface, assume_dead)
     print_start_findings(job.id, started.document["start_findings"])
+    if nodes:
+        from cw_snapshot.coordinator.schedulers.membership import after_placement
+
+        after_placement(context.settings, nodes)
     context.emit("run", started.document, lambda: click.echo(started.text))
     if not wait_for_end:
         return 0

@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from types import FrameType
 
 from cw_snapshot.errors import CwError, ExitCode
@@ -15,6 +16,17 @@ _received: list[str] = []
 """The name of the SIGINT, SIGTERM or SIGHUP that has interrupted this command, kept so that its exception can
 be raised again if it gets lost. Cleared when cleanup starts.
 """
+
+
+_RECOVERY_SIGNAL = signal.SIGRTMIN + 1
+"""What a recovery sends to the command of a take or migration of its job. The first is a SIGTERM that says
+who sent it. Each further one also interrupts the cleanup, which may be waiting for the dead node.
+"""
+_RECOVERY_PAUSES = (0.5, 1.0, 3.0)
+"""Seconds that a command gets to end after each of those further signals."""
+_KILLED_SECONDS = 5.0
+_from_recovery: list[int] = []
+_entered: list[object] = []
 
 
 class InterruptedBySignalError(CwError):
@@ -52,7 +64,37 @@ def raise_if_interrupted() -> None:
     code that tolerates errors.
     """
     if _received and threading.current_thread() is threading.main_thread():
-        raise InterruptedBySignalError(name=_received.pop())
+        raise _interruption(_received.pop())
+
+
+def _interruption(name: str) -> InterruptedBySignalError:
+    error = InterruptedBySignalError(name=name)
+    if _from_recovery:
+        error.message = "Interrupted by a recovery: the job has lost a node."
+    return error
+
+
+def _on_recovery_signal(number: int, _: FrameType | None) -> None:
+    if not _entered:  # the operation has just ended
+        return
+    _from_recovery.append(number)
+    if len(_from_recovery) > 1:
+        raise _interruption(signal.SIGTERM.name)
+    signal.raise_signal(signal.SIGTERM)
+
+
+def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
+    """Return the signals with which a recovery ends the command of a take or migration, each with the seconds
+    to wait for that afterwards. Commands of earlier releases, which know only SIGTERM, are killed sooner.
+
+    :param patience: the seconds for an orderly abort.
+    """
+    steps: list[tuple[int, float]] = [(signal.SIGTERM, patience)]
+    with suppress(OSError), Path(f"/proc/{pid}/status").open("rb") as status:
+        caught = next((int(line.split()[1], 16) for line in status if line.startswith(b"SigCgt:")), 0)
+        if caught >> (_RECOVERY_SIGNAL - 1) & 1:
+            steps = [(_RECOVERY_SIGNAL, seconds) for seconds in (patience, *_RECOVERY_PAUSES)]
+    return [*steps, (signal.SIGKILL, _KILLED_SECONDS)]
 
 
 @contextmanager
@@ -68,15 +110,19 @@ def interruptible() -> Iterator[None]:
     def first(number: int, _: FrameType | None) -> None:
         ignore_signals()
         _received.append(signal.Signals(number).name)
-        raise InterruptedBySignalError(name=_received[0])
+        raise _interruption(_received[0])
 
     _received.clear()
+    _from_recovery.clear()
+    signal.signal(_RECOVERY_SIGNAL, _on_recovery_signal)  # for good: a late one would kill the process
     for number in _SIGNALS:
         if number != signal.SIGHUP or before[number] is not signal.SIG_IGN:
             signal.signal(number, first)
+    _entered.append(first)
     try:
         yield
     finally:
+        _entered.remove(first)
         _received.clear()
         for number, handler in before.items():
             signal.signal(number, handler)

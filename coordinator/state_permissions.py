@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 _KNOWN_ENTRIES = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
+    | {"spares"}
     | {"operations-index.json", "uses-cluster-store", "last-read", "fences.json"}
 )
 _PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")

@@ -10,13 +10,12 @@ from typing import Any
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record, settle
-from cw_snapshot.coordinator.cluster.jobs import describe_nodes, job_addresses, tree_states
+from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.migration.commit import MigratedTreeLostError, TwoPhaseCommit, refuse_if_waiting
 from cw_snapshot.coordinator.migration.plan import (
     TREE_FIELDS,
     MigrationReport,
     MigrationRequest,
-    choose_spares,
 )
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError, remaining_refusals
@@ -96,10 +95,7 @@ def _attempt(
                 settle(executor.store.cluster, earlier, executor.cluster)
             job = current_record(executor.store.cluster, job, executor.cluster)
         request.check(job)
-        destinations = request.destinations or choose_spares(
-            job.id, len(request.sources), describe_nodes(job.id, executor.cluster, ())
-        )
-        moves = dict(zip(request.sources, destinations, strict=True))
+        moves = dict(zip(request.sources, request.destinations, strict=True))
         try:
             _Migration(request, job, moves, executor, report, plan_only=plan_only).run(attempt)
             report.notes += attempt.notes

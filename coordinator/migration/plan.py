@@ -1,4 +1,4 @@
-"""A migration's request, its choice of spare nodes, and its report with the predicted pause."""
+"""A migration's request, and its report with the predicted pause."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
-from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.service import MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 
 _FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
@@ -27,16 +25,6 @@ that mypy checks their use.
 """
 
 
-class NoSpareError(CwError):
-    """The cluster has too few spare nodes for job {job}.
-
-    Fix: name the destination with --to; it may run other jobs, or be a node that this job has left.
-    """
-
-    code = "no-spare"
-    exit_code = ExitCode.REFUSED
-
-
 @dataclass(frozen=True, slots=True)
 class MigrationRequest:
     """The options of `cw-snapshot migrate`."""
@@ -44,7 +32,9 @@ class MigrationRequest:
     job: str
     sources: Sequence[str]
     destinations: Sequence[str] = ()
-    """The node to migrate to for each source node, in the same order; empty to choose spares."""
+    """The node to migrate to for each source node, in the same order; empty until `evacuate` has
+    chosen spares.
+    """
     interface: str | None = None
     """The network interface over which the source nodes send the pages; None for the first that is not for
     management.
@@ -63,29 +53,6 @@ class MigrationRequest:
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
         if taken := [node for node in self.destinations if node in job.nodes]:
             raise UsageError(what=f"job {job.id} already runs on {', '.join(taken)}; --to needs other nodes")
-
-
-def choose_spares(job: str, count: int, answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-    """Return the first `count` idle nodes that the job has never been on: it may have left a node because
-    that was sick.
-
-    :raises NoSpareError: there are fewer than `count`.
-    """
-    reasons = {node: _not_spare(answer) for node, answer in answers.items()}
-    spares = [node for node, reason in reasons.items() if not reason]
-    if len(spares) < count:
-        raise NoSpareError(job=job, evidence=[f"{node}: {why}" for node, why in reasons.items() if why])
-    return spares[:count]
-
-
-def _not_spare(answer: wire.NodeFacts | CwError) -> str:
-    if isinstance(answer, CwError):
-        return "does not answer"
-    if answer.protocol < MIGRATION_PROTOCOL:
-        return f"its agent ({answer.version}) is too old"
-    if answer.running_jobs:
-        return f"runs {', '.join(answer.running_jobs)}"
-    return "the job has been there before" if answer.newest_epoch else ""
 
 
 @dataclass(slots=True)

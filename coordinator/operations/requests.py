@@ -72,6 +72,8 @@ class RestoreRequest:
     """What `cw-snapshot restore` has found, for the job as a whole, that would make later takes fail. Each
     node adds the findings of its own checks.
     """
+    within: str | None = None
+    """The id of the recovery that this restore is a part of."""
 
     @property
     def is_placed(self) -> bool:

@@ -72,6 +72,8 @@ def restore(
     details = None if plan_only else {"snapshot": commit.snapshot, "options": options}
     if details:
         details["owner"] = owner_of_commit(commit)
+        if request.within:
+            details["within"] = request.within
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
     with executor.session("restore", commit.job, details, progress):
         try:

@@ -89,8 +89,8 @@ SLOW_NODE = 600 * _SECOND
 answer.
 """
 HURRIED_ABORT = 0.3 * _SECOND
-"""How long a recovery gives a take or migration that is stuck on a dead node to abort. Then it kills that
-operation's command.
+"""How long a recovery gives a take or migration that is stuck on a dead node to abort. Then it interrupts
+that operation's cleanup (coordinator/signals.py).
 """
 _CONNECTION = _SECOND / 1000
 """The time that each TCP connection of a tree adds to the limits for dumping and restoring that tree. criu

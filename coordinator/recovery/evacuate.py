@@ -5,6 +5,8 @@ it on them.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
@@ -17,9 +19,10 @@ from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
-from cw_snapshot.coordinator.recovery.spares import NodeReplacement
-from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
@@ -41,13 +44,16 @@ class NotRestartedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class EvacuationOptions:
-    """The options of `migrate` for stopping and restoring the job if a live migration is refused, and for
-    draining the source nodes in the scheduler.
+    """The options of `migrate` besides the migration itself: for getting its destinations, for stopping and
+    restoring the job if it is refused, and for draining the source nodes.
     """
 
     or_restart: bool
     gpu: bool
     drain: str | None
+    plan_only: bool = False
+    if_idle: bool = False
+    """Refuse named nodes that run another job."""
 
 
 def evacuate(
@@ -60,13 +66,14 @@ def evacuate(
     """
     jobs, notes = site.store.cluster, list[str]()
     jobs.require_store(request.job)
-    job = current_record(jobs, site.job(request.job), site.cluster)
+    job = site.job(request.job)
+    if jobs.open_migration(job.id):
+        job = current_record(jobs, job, site.cluster)
     request.check(job)
-    found = survey_nodes(job.id, site.cluster, site.cluster.nodes)
-    replacement = NodeReplacement(job, jobs, site.cluster, scheduler_of(job, site.settings), notes)
-    with replacement.acquire(request.sources, request.destinations, found, how.drain) as spares:
+    with _destinations(request, how, job, site, notes) as spares:
         try:
-            report = migrate(replace(request, destinations=list(spares.values())), site, progress)
+            chosen = replace(request, destinations=list(spares.values()))
+            report = migrate(chosen, site, progress, plan_only=how.plan_only)
         except CwError as error:
             if (
                 not how.or_restart
@@ -80,6 +87,44 @@ def evacuate(
                 report = _restart(saving, spares, site, progress)
     report.notes += notes
     return report
+
+
+@contextmanager
+def _destinations(
+    request: MigrationRequest,
+    how: EvacuationOptions,
+    job: ClusterJob,
+    site: ClusterExecutor,
+    notes: list[str],
+) -> Iterator[dict[str, str]]:
+    """Hold a destination for each source, and yield them by source. The scheduler is asked unless the user
+    has named the nodes and wants nothing but a live migration.
+    """
+    old, named, plain = request.sources, request.destinations, not (how.or_restart or how.drain)
+    for node in named:
+        site.cluster.address(node)
+    replacement = NodeReplacement(
+        job,
+        site.store.cluster,
+        site.cluster,
+        site.settings,
+        notes,
+        plan_only=how.plan_only,
+        if_idle=how.if_idle,
+    )
+    with ExitStack() as held:
+        if named and plain:
+            held.enter_context(replacement.hold_named(old, named))
+            spares = dict(zip(old, named, strict=True))
+        else:
+            found = survey_nodes(job.id, site.cluster, named or site.cluster.nodes)
+            try:
+                spares = held.enter_context(replacement.acquire(old, named, found, how.drain))
+            except NoSparesError as error:
+                if plain:  # the code that it has always had
+                    raise NoSpareError(job=job.id, evidence=error.evidence) from error
+                raise
+        yield spares
 
 
 def _restart(

@@ -24,8 +24,9 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.recovery.lost_trees import JobLoss, assess_loss, is_outdated, reconstruct_job
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
-from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 BY_LEASE = "lease"
@@ -82,8 +83,7 @@ class FailureDetector:
                 return found
             typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
             options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *open_) if n not in typos)
-            lease = "its lease has not run out" if found.lease else "the job has no lease that we can read"
-            why = f"the scheduler does not say that it is off, and {lease}"
+            why = f"the scheduler does not say that it is off, and {_why_no_lease_proof(found)}"
             why += f"; the cluster has no node {', '.join(typos)}" if typos else ""
             if time.monotonic() - begun >= limit.total_seconds():
                 evidence = [*(e.message for n, e in found.survey.errors.items() if n in open_), why]
@@ -127,21 +127,24 @@ class FailureDetector:
         return NodeLossReport(loss, found, proofs, lease)
 
     def _powered_off_nodes(self, job: ClusterJob) -> set[str]:
-        """Return the nodes that the scheduler reports as off, which proves them dead.
+        """Return the nodes whose state files say that they are off, which proves them dead.
 
-        If the query for all nodes fails, ask only about the job's: the scheduler's bad record of an unrelated
-        node must not block a recovery.
+        What can't be read is only a warning: it must not cancel the proof for another node, and a lease or
+        the user may still know.
         """
-        for nodes in (list(self.cluster.nodes), job.nodes):
+        off = set()
+        try:
+            marks = Membership.of(self.settings).marks
+        except CwError as error:
+            warn_once(error.message)
+            return set()
+        for node in dict.fromkeys([*self.cluster.nodes, *job.nodes]):
             try:
-                states = scheduler_of(job, self.settings).states(nodes)
-            except CwError as error:  # a lease or the user may still know
-                self.log(f"warning: {error.message}")
-                if error.code == "slurm-refused":
-                    break
-            else:
-                return {node for node, state in states.items() if state.off}
-        return set()
+                if marks.is_off(node):
+                    off.add(node)
+            except CwError as error:
+                warn_once(error.message)
+        return off
 
     def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]
@@ -156,6 +159,15 @@ class FailureDetector:
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
+
+
+def _why_no_lease_proof(found: NodeLossReport) -> str:
+    job, lease = found.loss.job, found.lease
+    if lease is None:
+        return "no majority of the witnesses tells of its lease" if job.lease else "the job has no lease"
+    if len(lease.left) < len(job.nodes):
+        return "its lease does not yet cover all its nodes"
+    return f"its lease of {lease.term.total_seconds():g} s has not run out"
 
 
 def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:

@@ -86,6 +86,40 @@ def assess_loss(
     return JobLoss(job, lost, [node for node in dict.fromkeys([*job.nodes, *others]) if node not in awake])
 
 
+def loss_causes(
+    loss: JobLoss, seen: Sequence[TreeRecord], awake: Collection[str], broken: Collection[str] = ()
+) -> dict[str, str]:
+    """Return, for each node with a lost tree and each suspect, why: a key of `wording.LOSS_CAUSES`.
+
+    A restore writes the job's record before its trees. If it is cut off, healthy nodes lack their trees.
+    """
+    job, answered = loss.job, set(awake)
+    own = {one.node: one for one in _current_trees(job, seen)}
+    never_ran = bool(job.restored_from) and not any(one.runs for one in own.values())
+
+    def cause(node: str) -> str:
+        if node not in answered:
+            return "silent"
+        if node in broken:
+            return "broken"
+        gone = own[node].state == "lost" if node in own else not never_ran
+        return "vanished" if gone else "unfinished"
+
+    return {node: cause(node) for node in loss.nodes or loss.suspects}
+
+
+def state_without_loss(job: ClusterJob, seen: Sequence[TreeRecord]) -> tuple[str, dict[str, int]]:
+    """For a job that has lost no tree, return whether it is `running`, `stopped`, `finished` or `failed`, and
+    the exit status on each node where it has failed.
+    """
+    if job.stopped or job.stop_asked:
+        return "stopped", {}
+    own = _current_trees(job, seen)
+    if failed := {one.node: one.exit_code for one in own if one.exit_code}:
+        return "failed", failed
+    return "running" if any(one.runs for one in own) else "finished", {}
+
+
 def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
     """Return the numbers of the trees that may be running on an unreachable node. Their leases must expire
     before the job is restored.

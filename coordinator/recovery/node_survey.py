@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord, assess_loss
+from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord, assess_loss, loss_causes
 from cw_snapshot.errors import CwError
 
 
@@ -26,8 +26,14 @@ class NodeSurvey:
     seen: list[TreeRecord]
     awake: list[str]
     idle: list[str]
-    """The nodes that run no job. Those that this job has left come last, since they may be unhealthy."""
+    """The nodes that run no job."""
     errors: dict[str, CwError]
+
+    def why_not_idle(self, node: str) -> str:
+        """Say why a node is not among the idle ones. Only nodes that are known to be off go unasked."""
+        if (error := self.errors.get(node)) is None:
+            return "runs another job" if node in self.awake else "is off"
+        return "does not answer" if isinstance(error, NodeUnreachableError) else error.message
 
     def raise_agent_errors(self, nodes: Iterable[str]) -> None:
         """If any of `nodes` was reachable but answered the query about a job's trees with an error, as an
@@ -52,10 +58,7 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
         at,
         [TreeRecord(node, **tree) for node, answer in answered.items() for tree in answer["trees"]],
         list(answered),
-        sorted(
-            (node for node in answered if answered[node]["idle"]),
-            key=lambda node: bool(answered[node]["trees"]),
-        ),
+        [node for node in answered if answered[node]["idle"]],
         {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
     )
 
@@ -66,9 +69,9 @@ def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
     return migration.nodes if migration and not migration.verdict else []
 
 
-def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list[str]:
-    """Return the job's nodes that are unreachable or on which its tree has vanished. If there are any, the
-    job needs a recovery. Changes nothing.
+def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> dict[str, str]:
+    """Return the job's nodes that are unreachable or on which its tree has vanished, each with a key of
+    `wording.LOSS_CAUSES`. If there are any, the job needs a recovery. Changes nothing.
 
     :raises CwError: an agent is too old to answer.
     """
@@ -77,6 +80,7 @@ def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list
     found.raise_agent_errors(job.nodes)
     loss = assess_loss(job, found.seen, found.awake, migrating)
     if not (loss.trees or loss.suspects) or jobs.find(job.id) != job:
-        return []
+        return {}
+    silent = dict.fromkeys(loss.suspects, "silent")
     # During a start, migration or restore, trees are missing for a good reason.
-    return loss.suspects if jobs.is_changing(job.id) else list(dict.fromkeys([*loss.nodes, *loss.suspects]))
+    return silent if jobs.is_changing(job.id) else loss_causes(loss, found.seen, found.awake) | silent

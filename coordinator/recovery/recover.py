@@ -7,13 +7,14 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.fencing import fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.cluster.recoverable import RecoverySources, recovery_sources
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
@@ -30,22 +31,34 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
-from cw_snapshot.coordinator.records.operations.abort import abort_takes_and_migrations
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.lost_trees import (
     TreeRecord,
     is_later,
     lineage,
+    loss_causes,
     orphaned_trees,
     stale_trees,
+    state_without_loss,
     unreachable_trees,
 )
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
-from cw_snapshot.coordinator.recovery.spares import NodeReplacement
-from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import causing_signal
+from cw_snapshot.coordinator.signals import (
+    InterruptedBySignalError,
+    causing_signal,
+    interruptible,
+    raise_if_interrupted,
+)
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -95,6 +108,7 @@ class RecoverRequest:
     files: FilePolicy
     step_pattern: re.Pattern[str]
     plan_only: bool
+    if_idle: bool = False
 
 
 class Recovery:
@@ -111,7 +125,7 @@ class Recovery:
         log: Callable[[str], None],
     ) -> None:
         self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
-        self._job, self._store = request.job, JobRecords(settings.state_dir)
+        self._job, self._store = request.job, JobRecords.of(settings)
         self._jobs = self._store.cluster
         self._known = self._jobs.find(self._job)
         self._detector = FailureDetector(
@@ -123,6 +137,8 @@ class Recovery:
         """The scheduler's errors about releasing or draining nodes. They are reported even if the recovery
         starts over.
         """
+        self._recording = ExitStack()
+        self._op: Operation | None = None
 
     def run(self) -> RecoverReport:
         """Recover the job, or in a dry run only plan the recovery, and return the report.
@@ -130,19 +146,39 @@ class Recovery:
         :raises CwError: the job could not be recovered. It is safe to try again.
         """
         if self._request.plan_only:
+            self._jobs.require_store(self._job)
             self._recover(self._detector.wait_for_proof(timedelta()))
             return self._report
-        with audit.action(self._settings, "recover", job=self._job), self._jobs.restart_lock(self._job):
-            while True:
-                with suppress(_JobChangedError):
-                    restored = self._recover(self._detect_loss())
-                    break
-                self._report = RecoverReport(self._job, notes=["another command has changed the job"])
-                self._timer.report = self._report
-        self._report.notes += self._refusals
-        if restored:
-            self._timer.await_first_step(restored)
+        with audit.action(self._settings, "recover", job=self._job), self._recording:
+            with self._jobs.restart_lock(self._job):
+                while True:
+                    with suppress(_JobChangedError):
+                        restored = self._recover(self._detect_loss())
+                        break
+                    self._report = RecoverReport(self._job, notes=["another command has changed the job"])
+                    self._timer.report = self._report
+            self._report.notes += self._refusals
+            if restored:
+                self._phase("first-step")
+                self._timer.await_first_step(restored)
         return self._report
+
+    def _begin_operation(self, job: ClusterJob, commit: Commit) -> None:
+        """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
+        policy repeats them every few seconds.
+        """
+        details = {"owner": owner_of(job), "snapshot": commit.snapshot, "lost_nodes": self._report.lost_nodes}
+        self._recording.enter_context(interruptible())
+        self._op = op = self._recording.enter_context(
+            operation(self._settings, "recover", job.id, details, nodes=job.nodes)
+        )
+        self._report.operation = op.id
+        self._recording.callback(lambda: op.result.update(asdict(self._report)))
+        self._phase("stop")
+
+    def _phase(self, name: str) -> None:
+        if self._op:
+            self._op.phase(name)
 
     def _detect_loss(self) -> NodeLossReport:
         found = self._detector.wait_for_proof(self._request.wait)
@@ -154,7 +190,8 @@ class Recovery:
     def _abort_operations(self) -> None:
         """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
         ended = abort_takes_and_migrations(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
-        self._report.notes += [f"aborted {operation}" for operation in ended]
+        ended += abort_remote_takes_and_migrations(self._settings, self._job, deadlines.HURRIED_ABORT)
+        self._report.notes += [f"aborted {name}" for name in ended]
 
     def _resolve_pending_operations(self, found: NodeLossReport) -> bool:
         """Abort the job's takes and migrations, and complete or undo a migration that was interrupted. Return
@@ -179,6 +216,7 @@ class Recovery:
         job, report, plan_only = found.loss.job, self._report, self._request.plan_only
         report.notes += [f"{n} is no node of the job" for n in self._request.broken if n not in job.nodes]
         if not (found.loss.trees or found.loss.suspects):
+            report.state, report.exit_codes = state_without_loss(job, found.survey.seen)
             self._kill_stale_trees(found)
             if (known := self._jobs.find(job.id)) and job.incarnation > known.incarnation:
                 where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
@@ -191,33 +229,57 @@ class Recovery:
                     f"a part of the job has failed, and the rest still runs on {alone}: {fix}"
                 )
             return None
-        report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
+        report.causes = loss_causes(found.loss, found.survey.seen, found.survey.awake, self._request.broken)
+        report.lost_nodes = [node for node, cause in report.causes.items() if cause != "unfinished"]
+        report.proofs = found.proofs
         witnesses = WitnessHealth.of(witnesses_of(job, self._cluster), found.survey.awake)
         if job.lease and witnesses.margin < 0:
             report.notes.append(f"its lease was not renewed, which ends healthy trees too: {witnesses}")
-        scheduler = scheduler_of(job, self._settings)
-        replacement = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
+        how = {"plan_only": plan_only, "if_idle": self._request.if_idle}
+        replacement = NodeReplacement(job, self._jobs, self._cluster, self._settings, self._refusals, **how)
         with self._sources(found) as offered:
             report.notes += offered.notes
             levels = {one.commit.snapshot: one.level for one in offered.snapshots}
             commits = self._choose_snapshots(found, [one.commit for one in offered.snapshots])
             self._timer.time_death(found)
             self._timer.lap("choice")
-            dead, named = replacement.to_replace(self._request.broken, self._request.spares, found.survey)
-            with replacement.acquire(dead, named, found.survey, self._request.drain) as spares:
+            with self._spares(replacement, found.survey) as spares:
                 self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
                 commit, restored = commits[0], None
                 self._note_trees(job, _preferred_nodes(job, commit, nodes), nodes)
                 if not plan_only:
-                    self._kill_and_fence(found)
-                    self._clear_old_stop(found)
+                    running = self._still_running(found.survey)
+                    replacement.check_holds()
+                    self._begin_operation(job, commit)
+                    try:
+                        self._kill_and_fence(found, running)
+                        self._clear_old_stop(found)
+                        raise_if_interrupted()
+                    except InterruptedBySignalError as error:
+                        error.fix = _advice(error, self._job)
+                        raise
+                    self._phase("restore")
                     commit, restored = self._restore_any(found, commits, nodes, offered)
+                self._timer.time_redone(job, commit)
+                if restored:
                     self._note_running(restored)
                     self._note_lost_lease(job)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
-        self._timer.time_redone(job, commit)
         return restored
+
+    @contextmanager
+    def _spares(self, replacement: NodeReplacement, survey: NodeSurvey) -> Iterator[dict[str, str]]:
+        """Hold a spare for each node that must be replaced, and yield them by that node."""
+        with ExitStack() as held:
+            dead, named = replacement.to_replace(self._request.broken, self._request.spares, survey)
+            try:
+                spares = held.enter_context(replacement.acquire(dead, named, survey, self._request.drain))
+            except (NoSpareError, NoSparesError):
+                if not self._request.plan_only:
+                    self._still_running(survey)  # another machine may have put this very job on the spare
+                raise
+            yield spares
 
     def _note_trees(self, job: ClusterJob, chosen: Sequence[str], nodes: Sequence[str]) -> None:
         """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
@@ -255,9 +317,8 @@ class Recovery:
         if taken and taken not in " ".join(notes) and all(is_later(taken, commit) for commit in commits[:1]):
             notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
         if not commits:
-            raise NothingToRecoverFromError(
-                job=self._job, nodes=", ".join(self._report.lost_nodes), evidence=notes
-            )
+            lost = ", ".join(self._report.lost_nodes) or "its trees in an earlier restore"
+            raise NothingToRecoverFromError(job=self._job, nodes=lost, evidence=notes)
         check_targets(commits[0])
         return commits
 
@@ -273,18 +334,21 @@ class Recovery:
             self._kill(trees)
 
     def _kill(self, trees: Sequence[TreeRecord]) -> None:
-        with self._cluster.connect([one.node for one in trees]) as clients:
+        nodes = [one.node for one in trees]
+        epoch = fence_nodes(self._jobs, self._job, self._cluster, nodes)
+        with self._cluster.connect(nodes) as clients:
             ends = {
-                s: partial(clients[s.node].end, self._job, s.tree, timedelta(), s.incarnation) for s in trees
+                s: partial(clients[s.node].end, self._job, s.tree, timedelta(), s.incarnation, epoch)
+                for s in trees
             }
             answers_of(ask_all(ends))
 
-    def _kill_and_fence(self, found: NodeLossReport) -> None:
+    def _kill_and_fence(self, found: NodeLossReport, running: Sequence[TreeRecord]) -> None:
         """Kill the job's trees on the nodes that answer. If an unreachable node is not known to be off, have
         the witnesses stop renewing the job's lease and wait until it expires, which kills any tree there. On
         return, no tree of the job runs anywhere.
         """
-        job, safe_at, running = found.loss.job, 0.0, self._still_running(found.survey)
+        job, safe_at = found.loss.job, 0.0
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
             left = leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster)).left
@@ -293,6 +357,8 @@ class Recovery:
             with suppress(CwError):  # only in case a node was wrongly assumed dead
                 leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster))
         self._kill(running)
+        if running:
+            self._timer.time_stop(job, time.time())
         time.sleep(max(0.0, safe_at - time.monotonic()))
         self._timer.lap("stop")
 
@@ -301,7 +367,7 @@ class Recovery:
 
         Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler. If
         another command has started a tree meanwhile, raise so that the recovery starts over. Otherwise that
-        new tree could be killed too: in a kill request, incarnation 0 matches any incarnation.
+        new tree could be killed too: for older agents, incarnation 0 matches any incarnation.
         """
         now = survey_nodes(self._job, self._cluster, then.awake)
         if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
@@ -357,6 +423,7 @@ class Recovery:
             assume_dead=sorted(all_nodes - set(found.survey.awake)),
             replaces=found.loss.job,
             lease=found.lease.term if found.lease else None,
+            within=self._report.operation,
         )
         deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
         chosen = _preferred_nodes(found.loss.job, commit, nodes)

@@ -39,6 +39,10 @@ class RecoverReport:
     death_to_first_step_seconds: float | None = None
     phase_seconds: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    operation: str | None = None
+    causes: dict[str, str] = field(default_factory=dict)
+    state: str | None = None
+    exit_codes: dict[str, int] = field(default_factory=dict)
 
 
 class RecoveryTimer:
@@ -53,6 +57,9 @@ class RecoveryTimer:
         self._cluster, self._pattern = cluster, pattern
         self._died = self._lapped = time.time()
         self._last: step_numbers.LastStep | None = None
+        self._worked_until = 0.0
+        """When a surviving tree is known to have made a step, which may be long after the death."""
+        self._last_output: float | None = None
 
     def lap(self, phase: str) -> None:
         """Record the duration of the phase that has just ended."""
@@ -73,24 +80,41 @@ class RecoveryTimer:
             for s in found.survey.seen
             if last and (s.tree, s.node) == (last.tree, job.nodes[last.tree])
         ]
+        self._last_output = output = found.survey.at - quiet[0] if quiet and quiet[0] is not None else None
+        if last and last.ends_log and output:
+            self._worked_until = output
         if heard:
             self._died, report.death_timed_by = found.at - max(heard), "lease"
-        elif quiet and quiet[0] is not None:
-            self._died, report.death_timed_by = min(self._died, found.survey.at - quiet[0]), "log"
+        elif output and output < self._died:
+            self._died, report.death_timed_by = output, "log"
         else:
             report.death_timed_by = "command"
 
+    def time_stop(self, job: ClusterJob, killed_at: float) -> None:
+        """Count the steps that the survivors have made since :meth:`time_death`. Trees that don't wait for
+        each other go on until they are killed.
+        """
+        if (before := self._last) is not None:
+            survivor = {before.tree: job.nodes[before.tree]}
+            last = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
+            if last and last.number != before.number:
+                self._last, self._worked_until = last, killed_at
+
     def time_redone(self, job: ClusterJob, commit: Commit) -> None:
         """Put into the recovery's report how many seconds of work the job must repeat: from the pause in
-        which the restored snapshot was made to the node's death.
+        which the restored snapshot was made to the node's death, or to a survivor's last step if later.
 
         Snapshots of older releases don't record when their pause was, so the end of their upload is used.
         """
-        if commit.snapshot == job.restored_from:
+        kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
+        # The job was whole in that pause, although its lease may have been renewed last before it.
+        self._died = min(max(self._died, kept_until), time.time())
+        if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
             kept_until = datetime.fromisoformat(job.started).timestamp()
-        else:
-            kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
-        self.report.redone_seconds = round(max(0.0, self._died - kept_until), 1)
+        until = max(self._died, self._worked_until)
+        if until <= kept_until and self._last_output:
+            until = self._last_output
+        self.report.redone_seconds = round(max(0.0, until - kept_until), 1)
 
     def time_running(self) -> None:
         self.lap("restore")

@@ -38,6 +38,8 @@ class LastStep:
 
     tree: int
     number: int
+    ends_log: bool
+    """Whether it is the log's last line, so that the log's time is the step's."""
 
 
 def last_step(
@@ -52,8 +54,10 @@ def last_step(
     """
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
         with suppress(CwError), cluster.connect([survivors[tree]]) as clients:
-            if found := steps_in(clients[survivors[tree]].log(job, tree, 0, _TAIL).data, pattern):
-                return LastStep(tree, found[-1])
+            tail = clients[survivors[tree]].log(job, tree, 0, _TAIL).data
+            if found := steps_in(tail, pattern):
+                last_line = re.split(rb"[\r\n]", tail.rstrip())[-1]
+                return LastStep(tree, found[-1], bool(steps_in(last_line + b"\n", pattern)))
     return None
 
 

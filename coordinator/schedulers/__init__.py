@@ -1,12 +1,14 @@
 """Cluster schedulers: node states, spare nodes and draining (docs/guides/failures.md).
 
 `scheduler` has the interface, `slurm` and `plain` implement it, and :func:`scheduler_of` chooses one.
+`membership` says which nodes are spares, drained or off.
 """
 
 from __future__ import annotations
 
 from cw_snapshot.coordinator import slurm_allocation
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.schedulers.slurm import SlurmScheduler
@@ -21,7 +23,7 @@ def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
 
     :raises ClusterFileError: the cluster file, or its `node_states`, can't be used.
     """
-    plain = PlainScheduler.of(job, settings)
+    plain = PlainScheduler(job, Membership.of(settings))
     if settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
         return SlurmScheduler(plain, settings.spare_timeout)
     return plain

@@ -48,9 +48,18 @@ class NodeStateFiles:
 
         :raises NodeStatesError: a file exists but can't be read.
         """
-        off = self._read(f"{node}.fenced") or self._read(f"{node}.off", expires=True)
-        drain = self._read(f"{node}.drain")
+        off, drain = self._why_off(node), self._read(f"{node}.drain")
         return NodeState(off=bool(off), draining=bool(drain), reason=off or drain)
+
+    def is_off(self, node: str) -> bool:
+        """Return whether a node is certainly powered off. A bad `NODE.drain` does not matter for that.
+
+        :raises NodeStatesError: a file exists but can't be read.
+        """
+        return bool(self._why_off(node))
+
+    def _why_off(self, node: str) -> str:
+        return self._read(f"{node}.fenced") or self._read(f"{node}.off", expires=True)
 
     def drain(self, node: str, reason: str) -> None:
         """Mark a node as drained, by writing `reason` to the file `NODE.drain`. If that file exists, it keeps
@@ -64,6 +73,20 @@ class NodeStateFiles:
                 path.write_text(reason + "\n", errors="replace")
         except OSError as error:
             raise NodeStatesError(path=path, why=error.strerror) from error
+
+    def clear(self, node: str) -> list[Path]:
+        """Delete a node's files, so that it is in service again, and return those that existed."""
+        deleted = []
+        for kind in ("drain", "fenced", "off"):
+            path = self.folder / f"{node}.{kind}"
+            try:
+                path.unlink()
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                raise NodeStatesError(path=path, why=error.strerror) from error
+            deleted.append(path)
+        return deleted
 
     def _read(self, name: str, *, expires: bool = False) -> str:
         """Return the text of a node state file such as `NODE.off`, which gives the reason for that state, or

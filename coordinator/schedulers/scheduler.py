@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from cw_snapshot.errors import CwError, ExitCode
+
+_NAMED_NODES = 8
 
 
 class NoSparesError(CwError):
@@ -18,6 +20,24 @@ class NoSparesError(CwError):
 
     code = "no-spares"
     exit_code = ExitCode.REFUSED
+
+    @classmethod
+    def of(cls, job: str, count: int, found: int, flaws: Mapping[str, str]) -> NoSparesError:
+        """Return the error for a job, with why each idle node was passed over."""
+        return cls(job=job, count=count, found=found, evidence=reasons_by_node(flaws))
+
+
+def reasons_by_node(reasons: Mapping[str, str]) -> list[str]:
+    """Return one line for each reason, with its nodes. Empty reasons are left out."""
+    nodes: dict[str, list[str]] = {}
+    for node, reason in reasons.items():
+        if reason:
+            nodes.setdefault(reason, []).append(node)
+    return [
+        f"{', '.join(own[:_NAMED_NODES])}"
+        f"{f' and {len(own) - _NAMED_NODES} more' if own[_NAMED_NODES:] else ''}: {reason}"
+        for reason, own in nodes.items()
+    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from datetime import timedelta
 from cw_snapshot.coordinator import slurm_allocation
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.coordinator.schedulers import slurm_client as client
-from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
+from cw_snapshot.coordinator.schedulers.plain import PlainScheduler, unfit_reason
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.coordinator.trusted_paths import warn_once
@@ -72,7 +72,7 @@ class SlurmScheduler(Scheduler):
 
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
         others = [node for node in idle if node not in self._job.nodes]
-        return self._acquire(count, others, self._plain.pool, plan_only=plan_only)
+        return self._acquire(count, others, self._plain.members.pool(), plan_only=plan_only)
 
     def claim(self, nodes: Sequence[str]) -> None:
         named = list(dict.fromkeys(nodes))
@@ -86,7 +86,7 @@ class SlurmScheduler(Scheduler):
         found, held = self._allocation()
         if node not in held:  # Slurm has dropped it
             return
-        one, mark = client.nodes().get(node), self._plain.marks.state(node)
+        one, mark = client.nodes().get(node), self._plain.states([node])[node]
         withdrawn = one is not None and one.out_of_service
         if reason is None and (mark.off or mark.draining):
             reason = mark.reason  # or Slurm would give it to the next job
@@ -130,20 +130,19 @@ class SlurmScheduler(Scheduler):
         self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
     ) -> list[str]:
         (found, held), known = self._allocation(), client.nodes()
-        if found.batch_host and self._plain.marks.state(found.batch_host).off:
+        if found.batch_host and self._plain.members.marks.state(found.batch_host).off:
             raise self._unusable(f"its batch script has died with {found.batch_host}")
         flaws = {
-            node: self._unfit_reason(node, known.get(node), found.partition, None if node in held else pool)
-            for node in offered
+            node: _unfit_in_slurm(known.get(node), found.partition)
+            or unfit_reason(node, state, None if node in held else pool)
+            for node, state in self._plain.states(offered).items()
         }
         fit = [node for node in offered if not flaws[node]]
         own, outside = [n for n in fit if n in held][:count], [n for n in fit if n not in held]
         if len(own) < count:  # also for a plan, and before anybody frees a node in vain
             client.check_expansion(found)
         if len(fit) < count:
-            evidence = [f"{node}: {flaw}" for node, flaw in flaws.items() if flaw]
-            evidence = evidence or ["every other node is busy or silent"]
-            raise NoSparesError(job=self._job.id, count=count, found=len(fit), evidence=evidence)
+            raise NoSparesError.of(self._job.id, count, len(fit), flaws)
         if plan_only or len(own) == count:
             return [*own, *sorted(outside, key=lambda node: known[node].readiness(found.partition))][:count]
         try:
@@ -154,12 +153,11 @@ class SlurmScheduler(Scheduler):
         self._added += added
         return own + added
 
-    def _unfit_reason(
-        self, node: str, one: SlurmNode | None, partition: str, pool: Sequence[str] | None
-    ) -> str:
-        """Return why a node can't be a spare, or "" if it can."""
-        if one is None or partition not in one.tiers:
-            return f"not in partition {partition}, and Slurm expands a job only within its partition"
-        if one.out_of_service or one.has("not_responding"):
-            return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
-        return self._plain.unfit_reason(node, pool)
+
+def _unfit_in_slurm(one: SlurmNode | None, partition: str) -> str:
+    """Return why Slurm can't give a node to a job of this partition, or "" if it can."""
+    if one is None or partition not in one.tiers:
+        return f"not in partition {partition}, and Slurm expands a job only within its partition"
+    if one.out_of_service or one.has("not_responding"):
+        return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
+    return ""

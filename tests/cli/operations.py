@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 _WAITS = """
-import sys, time
+import os, signal, sys, time
 from pathlib import Path
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, interruptible
+from cw_snapshot.coordinator.signals import recovery_signals
 from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
 
 settings = Settings(state_dir=Path(sys.argv[1]), cluster=Path(sys.argv[4]) if sys.argv[4] else None)
@@ -21,8 +22,10 @@ with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", 
     op.phase("pages")
     op.progress(25, 100, "n1")
     op.progress(0, 100, "n2")
-    if sys.argv[3] == "deaf":
+    if sys.argv[3] != "hears":
         ignore_signals()
+    if sys.argv[3] == "stuck":
+        signal.signal(recovery_signals(os.getpid(), 0)[0][0], signal.SIG_IGN)
     try:
         print(op.id, flush=True)  # from now on it may be interrupted
         sys.stdin.read(1)
@@ -36,7 +39,8 @@ def running(
     state: Path, job: str, hears: str = "hears", cluster: Path | None = None
 ) -> Iterator[tuple[str, subprocess.Popen[str]]]:
     """An operation's id and its command. It goes on until its stdin says something or ends, or a signal
-    comes; a `deaf` one hears no signal, as one that is about to succeed."""
+    comes; a `deaf` one hears no signal, as one that is about to succeed. A `stuck` one does not even hear a
+    recovery."""
     with subprocess.Popen(
         [sys.executable, "-c", _WAITS, state, job, hears, cluster or ""],
         stdin=subprocess.PIPE,

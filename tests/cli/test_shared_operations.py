@@ -50,8 +50,16 @@ def test_it_is_listed_awaited_and_aborted(run, elsewhere, etcd, state):
     assert "take-aborted (4)" in run("status").out
 
 
+def test_a_recovery_interrupts_a_take_that_cleans_up(run, elsewhere, etcd, state):
+    with elsewhere("llama", "deaf") as (name, _):
+        listed(run, "running", "llama")
+        abort_remote_takes_and_migrations(etcd.settings(state), "llama", timedelta(seconds=1))
+        done = run("wait", name, "--json")
+    assert done.code == 4 and "by a recovery" in done.json["message"]
+
+
 def test_a_recovery_kills_a_take_that_does_not_end(run, elsewhere, etcd, state):
-    with elsewhere("llama", "deaf") as (name, command), elsewhere("other") as (_, bystander):
+    with elsewhere("llama", "stuck") as (name, command), elsewhere("other") as (_, bystander):
         listed(run, "running", "llama")
         assert abort_remote_takes_and_migrations(etcd.settings(state), "llama", timedelta(seconds=0.1)) == [
             name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -14,6 +15,7 @@ from cw_snapshot.coordinator.signals import (
     causing_signal,
     ignore_signals,
     interruptible,
+    recovery_signals,
 )
 
 
@@ -53,3 +55,19 @@ def test_the_signal_behind_an_error() -> None:
         None,
         None,
     ]
+
+
+def test_a_recovery_says_who_interrupts_and_then_interrupts_the_cleanup() -> None:
+    with interruptible():
+        (number, patience), *_, (last, _) = recovery_signals(os.getpid(), 0.25)
+        assert (patience, last) == (0.25, signal.SIGKILL)
+        for _ in ("the work", "its cleanup"):
+            with pytest.raises(InterruptedBySignalError, match="by a recovery"):
+                signal.raise_signal(number)
+            assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+    signal.raise_signal(number)  # too late, and harmless
+
+
+def test_a_command_of_an_earlier_release_gets_sigterm() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
+        assert [number for number, _ in recovery_signals(other.pid, 1)] == [signal.SIGTERM, signal.SIGKILL]

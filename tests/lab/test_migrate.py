@@ -99,7 +99,11 @@ def test_an_operator_empties_nodes(cluster, engine, undisturbed):
     assert (job["nodes"], job["state"], job["incarnation"]) == (["n3", "n4"], "running", 0)
     (recorded,) = engine.ok("status", "--json").json["operations"]
     assert (recorded["kind"], recorded["standing"]) == ("migrate", "ok")
-    assert engine.run("migrate", "train", "--from", "n3", "--json").json["code"] == "no-spare"
+    engine.ok("cluster", "drain", "n1,n2", "--reason", "new firmware")
+    refused = engine.run("migrate", "train", "--from", "n3", "--json").json
+    assert (refused["code"], refused["evidence"]) == ("no-spare", ["n1, n2: drained (new firmware)"])
+    engine.ok("cluster", "resume", "n2")
+    assert engine.ok("migrate", "train", "--from", "n3", "--plan", "--json").json["trees"][0]["to"] == "n2"
 
     cluster.migrate("n3", "n2")
     cluster.wait_steps(8)

@@ -10,11 +10,13 @@ import time
 
 import pytest
 
+from cw_snapshot.coordinator.records.operation_records import read_record
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, eventually, losses, steps, warnings_in
 from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.faulty import Faulty
+from tests.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -70,6 +72,11 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     # The take may fall between the two lines that a step writes.
     assert abs(report["redone_steps"] - (len(done) - done[-1])) <= 1 < report["redone_steps"]
     assert report["death_to_first_step_seconds"] >= report["death_to_running_seconds"] > 0
+    listed = {one["kind"]: one for one in engine.ok("status", "--json").json["operations"]}
+    assert (listed["recover"]["id"], listed["recover"]["standing"]) == (report["operation"], "ok")
+    assert read_record(engine.state / "operations" / report["operation"])["result"].items() < report.items()
+    assert engine.ok("wait", "latest:train", "--json").json["outcome"] == "ok"
+    assert [line["event"] for line in trail(engine.state) if line["action"] == "recover"].count("end") == 3
 
     cluster.lab.kill("n1")  # it reboots before anybody looks
     cluster.lab.revive("n1")
@@ -80,7 +87,7 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     assert cluster.finish() == undisturbed
     engine.ok("wait", "train")
     cluster.lab.kill("n3")
-    assert "needs no recovery" in engine.ok("recover", "train").out
+    assert "needs no recovery: it has finished" in engine.ok("recover", "train").out
 
 
 def test_a_node_that_answers_is_replaced_if_it_is_called_broken(engine, make_lab, undisturbed):

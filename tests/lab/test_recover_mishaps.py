@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import socket
 import subprocess
@@ -11,7 +12,7 @@ import time
 
 import pytest
 
-from cw_snapshot.lab import namespaces
+from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, eventually
 from tests.lab.caches import cache_of, cached_cluster, slow_store
 from tests.lab.cluster import EXCHANGE, Cluster
@@ -221,3 +222,22 @@ def test_a_repaired_node_is_a_spare_again_for_a_commander_on_a_survivor(engine, 
         assert places(json.loads(done.stdout)) == ["n1", spare]
         cluster.wait_steps(3)
         cluster.lab.revive(victim)
+
+
+@pytest.mark.parametrize("phase", ["plan", pytest.param("go", marks=pytest.mark.slow)])
+def test_a_hanging_take_says_why_it_ends_and_healthy_nodes_are_not_lost(engine, make_lab, monkeypatch, phase):
+    cluster = Faulty(engine, make_lab, monkeypatch, nodes=3)
+    taken(cluster)
+    os.kill(agents.agent_pid(cluster.lab.folder, cluster.lab.node("n2")), signal.SIGSTOP)
+    words = [sys.executable, "-m", "cw_snapshot.cli", "take", "train", "--json"]
+    take = engine.other_process(words, env=engine.environment, stdout=subprocess.PIPE)
+    eventually("it has begun", lambda: len(list(engine.state.glob("operations/*-take-*/operation.json"))) > 1)
+    cluster.lab.kill("n2")
+    assert cluster.strike("kill", "after", phase, "recover", "train").returncode == -signal.SIGKILL
+    ended = json.loads(take.communicate()[0])
+    assert take.returncode == 4
+    assert "by a recovery" in ended["message"] or "n2" in ended["message"], "or it has timed out first"
+
+    eventually("the nodes give up", lambda: not has_tree(cluster, "n1") and not has_tree(cluster, "n3"))
+    said = engine.ok("recover", "train").out
+    assert "was down" in said and "n1, n3: is healthy, but an earlier restore" in said and "lost" not in said

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -30,8 +30,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
+from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 
@@ -62,6 +64,8 @@ class Liveness:
     failed: bool = False
     """Whether the job has ended with an error or a signal, without a user having asked to stop it."""
     lost: Sequence[str] = ()
+    causes: Mapping[str, str] = field(default_factory=dict)
+    """For each lost node, a key of `recovery.wording.LOSS_CAUSES`."""
 
 
 @dataclass(slots=True)
@@ -131,7 +135,7 @@ class HealthChecker:
         self.close()
         cluster = self._cluster()
         if lost := lost_nodes(self._jobs, job, cluster):
-            return Liveness(ended=True) if self._stopped_by_take(job) else Liveness(lost=lost)
+            return Liveness(ended=True) if self._stopped_by_take(job) else Liveness(lost=[*lost], causes=lost)
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
         if (found := self._poll_trees(job, deadlines.SILENCE)).whole:
             self._trees = TreeWatch(job, cluster, self._states, self.on_change)
@@ -277,12 +281,14 @@ class HealthChecker:
             self._watch = placed, StragglerMonitor(job, self._cluster())
         return self._watch[1].check()
 
-    def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        """Return the possible spares: nodes that answer and run no job. Those that this job has left come
-        last.
+    def spare_candidates(self, job: ClusterJob, named: Sequence[str]) -> dict[str, str]:
+        """Return the `named` spares, or else all other nodes, best first and as `recover` sees them: each
+        with the reason why it is not free, or "".
         """
-        nodes = [node for node in named or self.nodes() if node not in job.nodes]
-        return survey_nodes(job.id, self._cluster(), nodes).idle
+        cluster = self._cluster()
+        nodes = [node for node in named or cluster.nodes if node not in job.nodes]
+        found = spares.spare_candidates(job, self._jobs, survey_nodes(job.id, cluster, nodes), nodes)
+        return found | {node: "is not in the cluster file" for node in nodes if node not in cluster.nodes}
 
     def silent_nodes(self, job: ClusterJob) -> list[str]:
         awake = survey_nodes(job.id, self._cluster(), job.nodes).awake
@@ -330,5 +336,5 @@ class HealthChecker:
         would otherwise show only when a spare is needed. Asks no node.
         """
         known = self.nodes()
-        scheduler_of(job, self._settings)
+        Membership.of(self._settings).pool()  # it warns if the cluster file differs from the store
         return [f"the spare {node} is not in the cluster file" for node in named if node not in known]

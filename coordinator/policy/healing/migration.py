@@ -147,6 +147,7 @@ class AutoMigration:
             ",".join(spares),
             "--to",
             ",".join(spares.values()),
+            "--if-idle",
             "--or-restart",
         ]
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_REPOSITO
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import snapshot_time
 
@@ -108,7 +109,7 @@ class AutoRecovery:
         elif liveness.whole:
             self._on_all_running(job, rules, now)
         elif liveness.lost and supervisor.open:
-            await self._on_nodes_lost(job, liveness.lost, rules)
+            await self._on_nodes_lost(job, liveness, rules)
         if liveness.whole and now >= self._check_at:
             self._check_at = now + _SLOW_INTERVAL
             await supervisor.check_spares(job)
@@ -214,12 +215,12 @@ class AutoRecovery:
     def _broken_option(self) -> list[str]:
         return ["--broken", ",".join(self._broken)] if self._faults else []
 
-    async def _on_nodes_lost(self, job: ClusterJob, lost: Sequence[str], rules: RecoverConfig) -> None:
-        supervisor = self._supervisor
+    async def _on_nodes_lost(self, job: ClusterJob, liveness: Liveness, rules: RecoverConfig) -> None:
+        supervisor, lost = self._supervisor, liveness.lost
         gone = [node for node in lost if node not in self._broken]
         causes = await self._witnesses.explain(job, gone)
         evidence = list(dict.fromkeys(causes.values()))
-        evidence += [f"{n} does not answer, or has lost its part of the job" for n in gone if n not in causes]
+        evidence += [f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}" for n in gone if n not in causes]
         evidence += map(str, self._faults)
         supervisor.log_once("state", f"{'down' if causes else 'lost nodes'}: {'; '.join(evidence)}")
         outage = supervisor.state.outage or Outage(
@@ -282,7 +283,7 @@ class AutoRecovery:
             ]
             if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
                 words += ["--drain", str(self._faults[0])]
-            words += ["--to", ",".join(spares)] if spares else []
+            words += ["--to", ",".join(spares), "--if-idle"] if spares else []
             words += ["--files", rules.files] if rules.files else []
             before, waited = supervisor.state, supervisor.ticks - self._alive_at
             outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
@@ -340,7 +341,7 @@ class AutoRecovery:
             redone, down = (round(max(0.0, s), 1) for s in (outage.since - kept_until, back - outage.since))
             report.redone_seconds, report.death_to_running_seconds = redone, down
             state = replace(state, redone_seconds=redone, outage_seconds=down)
-            parts += [f"down for at least {down:.1f} s", f"about {redone:.0f} s of work to redo"]
+            parts += [f"down for at least {down:.1f} s", f"about {redone_text(redone, None)} of work to redo"]
         parts.append("by an earlier runner's command, or by hand" if state.recovering else "by hand")
         supervisor.log(f"recovered from the snapshot {job.restored_from}: {'; '.join(parts)}")
         state = state.with_count("recover:ok") if state.recovering else state
@@ -358,7 +359,7 @@ class AutoRecovery:
         parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
         parts += _routes(report["trees"])
         parts.append(f"down for {least}{outage:.1f} s")
-        parts.append(f"{redone:.0f} s of work to redo{'' if steps is None else f' ({steps} steps)'}")
+        parts.append(f"{redone_text(redone, steps)} of work to redo")
         supervisor.lost = ()
         supervisor.log(
             f"recovered from the {report['level']} snapshot {report['snapshot']}: {'; '.join(parts)}"

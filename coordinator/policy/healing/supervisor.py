@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
@@ -266,8 +267,10 @@ class JobSupervisor:
         too.
         """
         named, asked = self.rules.spares, self.ticks
-        idle = await self.in_thread(self.checker.idle_nodes, job, named)
-        unfit = {node: "is busy, silent or not in the cluster" for node in named if node not in idle}
+        candidates = await self.in_thread(self.checker.spare_candidates, job, named)
+        idle = [node for node, why in candidates.items() if not why]
+        taken = {node: why for node, why in candidates.items() if why}
+        unfit, others = (taken, []) if named else ({}, reasons_by_node(taken))
         for supervisor in self.shared.supervisors.values():
             left = decisions.quarantined_nodes(supervisor.state, self.ticks)
             unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
@@ -291,13 +294,13 @@ class JobSupervisor:
                 )
             except CwError as error:
                 return [], Blocker(
-                    error.code, "; ".join([blocker_from_error(error).message, *_reasons(unfit)])
+                    error.code, "; ".join([blocker_from_error(error).message, *_reasons(unfit), *others])
                 )
         unfit |= out
         why = _reasons(unfit)
         if chosen and why:
             self.log_once("spares", f"passing over spares: {'; '.join(why)}", sorted(unfit))
-        why = why or ["every other node is busy or silent"]
+        why = [*why, *others] or ["the cluster has no other node"]
         return chosen, Blocker(
             "no-spares", "; ".join([f"{count} needed, {len(chosen)} healthy and free", *why])
         )

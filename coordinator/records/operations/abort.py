@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.records.operation_records import (
 from cw_snapshot.coordinator.records.operations.lookup import RemoteOperation
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import recovery_signals
 from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
@@ -250,8 +251,8 @@ def _is_running_take_or_migration(record: dict[str, Any], job: str) -> bool:
 
 
 def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
-    """Abort a job's running takes and migrations, and return their ids. Commands that outlast `patience` are
-    killed.
+    """Abort a job's running takes and migrations, and return their ids. After `patience` their cleanup is
+    interrupted too, and seconds later they are killed.
     """
     ended = []
     for folder in operations_by_age(state_dir):
@@ -259,13 +260,13 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
         if _is_running_take_or_migration(record, job):
             ended.append(folder.name)
             with suppress(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
-                for number, limit in (
-                    ((signal.SIGTERM, patience), (signal.SIGKILL, _EXIT_TIMEOUT)) if runs else ()
-                ):
+                steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
+                for number, seconds in steps if runs else ():
                     signal.pidfd_send_signal(command, number)
                     gone = select.poll()
                     gone.register(command, select.POLLIN)
-                    gone.poll(limit.total_seconds() * 1e3)
+                    if gone.poll(seconds * 1e3):
+                        break
     return ended
 
 

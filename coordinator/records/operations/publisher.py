@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.records.operation_records import (
 )
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations, shorten
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import recovery_signals
 from cw_snapshot.errors import CwError
 
 POLL_SECONDS = 2.0
@@ -159,12 +160,13 @@ class _Publisher:
             request = self._shared.abort_request(self._id)
         if request is None:
             return
-        if not self._aborted:
+        if request.get("kill_after") is not None:  # a recovery's
+            for number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
+                self._signal(number)
+                self._ended.wait(seconds)
+        elif not self._aborted:
             self._aborted = True
             self._signal(signal.SIGTERM)
-        if request.get("kill_after") is not None:
-            self._ended.wait(request["kill_after"])
-            self._signal(signal.SIGKILL)
 
     def _signal(self, number: int) -> None:
         with self._signalling:

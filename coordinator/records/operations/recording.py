@@ -135,7 +135,7 @@ def operation(
     what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
     trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
     with (
-        nullcontext(what) if kind == "plan" else trail as line,
+        nullcontext(what) if kind in ("plan", "recover") else trail as line,  # a recovery writes its own
         _recorded(settings, kind, job, details, nodes, name) as op,
     ):
         try:

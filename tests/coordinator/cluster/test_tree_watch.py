@@ -89,7 +89,9 @@ class Scene:
         held.callback(over.set)
         cluster = Cluster({"n1": f"127.0.0.1:{listener.getsockname()[1]}"}, ours)
         monkeypatch.setattr(HealthChecker, "_cluster", lambda _: cluster)
-        monkeypatch.setattr(health_checker, "lost_nodes", lambda *_: ["n1"] if self.silent.is_set() else [])
+        monkeypatch.setattr(
+            health_checker, "lost_nodes", lambda *_: {"n1": "silent"} if self.silent.is_set() else {}
+        )
         # Only pings may reveal the silence, and a busy machine must not pass for it.
         for module, name in (
             (service, "WATCH_REPEAT"),

@@ -49,12 +49,12 @@ def test_the_survivors_of_another_job(tmp_path: Path, result: str, seconds: int,
 def test_a_spare_that_got_a_job_while_it_was_examined(tmp_path: Path) -> None:
     first, second = neighbours(tmp_path, "migrate: {on: [nic]}, spares: [e]")
 
-    def idle(*_: Any) -> list[str]:
+    def idle(*_: Any) -> dict[str, str]:
         second.sick = {"d"}
         second.wait()
-        return ["e", "f"]
+        return {"e": "", "f": ""}
 
-    first.idle_nodes, first.dead = idle, {"b"}  # type: ignore[assignment]
+    first.spare_candidates, first.dead = idle, {"b"}  # type: ignore[assignment]
     first.wait()
     assert (first.job.nodes, second.job.nodes) == (["a", "f"], ["c", "e"])
 

@@ -134,8 +134,9 @@ class Ward:
     def straggler(self, _: ClusterJob) -> Straggler:
         return self.verdict
 
-    def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        return [node for node in named or "abcdefghij" if node not in (*job.nodes, *self.dead)]
+    def spare_candidates(self, job: ClusterJob, named: Sequence[str]) -> dict[str, str]:
+        others = [node for node in named or "abcdefghij" if node not in job.nodes]
+        return {node: "does not answer" if node in self.dead else "" for node in others}
 
     def choose_spares(self, _: ClusterJob, count: int, healthy: Sequence[str], **__: Any) -> tuple[Any, Any]:
         return healthy[:count], {}

@@ -1,0 +1,35 @@
+"""`cw-snapshot cluster drain`: take nodes out of service."""
+
+from __future__ import annotations
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.cli.cluster_nodes_cmd import open_membership
+from cw_snapshot.errors import ExitCode
+
+
+@command(
+    "drain", ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, meanings={ExitCode.NOT_FOUND: "there is no such node"}
+)
+@settings_options("cluster")
+@click.option("--reason", metavar="TEXT", help="Why; shown wherever the node is passed over.")
+@click.argument("nodes", type=NodeNames())
+def drain_command(context: CommandContext, reason: str | None, nodes: list[str]) -> None:
+    """Take NODES (A,B) out of service: they are no spares until `cluster resume`.
+
+    Their jobs keep running. A policy with `migrate: {on: [drain]}` moves them off, and so does `migrate`.
+    With a cluster store this holds for all machines. Slurm is not told.
+    """
+    from cw_snapshot.coordinator.records import audit
+
+    members = open_membership(context, nodes)
+    why = " ".join((reason or "").encode(errors="replace").decode().split())[:500] or "no reason given"
+    with audit.action(context.settings, "drain", nodes=nodes, reason=why):
+        for node in nodes:
+            members.drain(node, why)
+    reasons = {node: state.reason for node, state in members.states(nodes).items()}
+    lines = [printable(f"{node} is drained: {text}") for node, text in reasons.items()]
+    context.emit("cluster-drain", {"drained": reasons}, lambda: click.echo("\n".join(lines)))

@@ -1,0 +1,43 @@
+"""`cw-snapshot cluster publish`: make this machine's nodes and spares those of the whole cluster."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.cli.cluster_nodes_cmd import open_membership
+from cw_snapshot.coordinator.state import StateDamagedError
+from cw_snapshot.errors import ExitCode, UsageError
+
+
+@command(
+    "publish",
+    ExitCode.REFUSED,
+    ExitCode.UNREACHABLE,
+    meanings={ExitCode.REFUSED: "another machine has published at the same moment"},
+)
+@settings_options("cluster")
+def publish_command(context: CommandContext) -> None:
+    """Write the nodes and spares of this machine's cluster file to the cluster's store.
+
+    All machines choose spares from what is published, and warn if their own file differs. Run this after you
+    have changed `nodes` or `spares`, and copy the file to the other machines.
+    """
+    from cw_snapshot.coordinator.records import audit
+
+    members = open_membership(context)
+    if not members.shared:
+        raise UsageError(what="the cluster file names no `store`, so its nodes and spares count as they are")
+    own, before = members.own, None
+    with audit.action(context.settings, "publish"):
+        with suppress(StateDamagedError):
+            before = members.published()
+        members.publish()
+    changes = before.changes_to(own) if before else []
+    lines = [f"published {len(own.nodes)} node(s) in {members.store.name}"]
+    lines += [printable(f"  the list now {change}") for change in changes]
+    document = {"nodes": list(own.nodes), "spares": own.spares, "changes": changes}
+    context.emit("cluster-publish", document, lambda: click.echo("\n".join(lines)))

@@ -1,0 +1,36 @@
+"""`cw-snapshot cluster resume`: put repaired nodes back in service."""
+
+from __future__ import annotations
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.cluster_nodes_cmd import open_membership
+from cw_snapshot.errors import ExitCode
+
+
+@command(
+    "resume", ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, meanings={ExitCode.NOT_FOUND: "there is no such node"}
+)
+@settings_options("cluster")
+@click.argument("nodes", type=NodeNames())
+def resume_command(context: CommandContext, nodes: list[str]) -> None:
+    """Put repaired NODES (A,B) back in service.
+
+    This ends their drain, and deletes their files NODE.drain, NODE.fenced and NODE.off as this machine sees
+    them. Run it before a fenced node is powered on, and after its jobs have been recovered: their proof of
+    death goes too. Slurm is not told.
+    """
+    from cw_snapshot.coordinator.records import audit
+
+    members = open_membership(context, nodes)
+    with audit.action(context.settings, "resume", nodes=nodes):
+        removed = {node: members.resume(node) for node in nodes}
+    lines = [
+        f"{node} is in service again; removed {', '.join(marks)}"
+        if marks
+        else f"{node} was in service already"
+        for node, marks in removed.items()
+    ]
+    context.emit("cluster-resume", {"removed": removed}, lambda: click.echo("\n".join(lines)))
