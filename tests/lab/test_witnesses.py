@@ -64,6 +64,7 @@ def job(engine: Engine, make_lab: MakeLab) -> Writers:
     return Writers(engine, make_lab(nodes=4, nics=1, etcd=True), ())
 
 
+@pytest.mark.quick("witnesses")
 def test_a_plain_node_and_then_a_witness_are_cut_off(job: Writers) -> None:
     job.run(["n4", "n3"])
     assert job.record["witnesses"] == ["n1", "n3", "n2"]
