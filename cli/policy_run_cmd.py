@@ -42,6 +42,9 @@ def run_command(
 
     Where FILE says so, also recover jobs that lose a node, and migrate jobs off sick nodes.
 
+    If the cluster file has a store, start a runner on several machines. Each serves the jobs of its own
+    machine. They elect one leader, which serves the jobs on several nodes and prunes.
+
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
     and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
     immediate take of every job whose policy has the on_signal trigger. The log goes to stderr; --json has no
@@ -57,6 +60,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
+    from cw_snapshot.coordinator.policy.election import Election
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -75,12 +79,14 @@ def run_command(
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note)
-    healer, ends, takes = Healer(settings, shared), AllocationEndTimes(), RecoverableTakes(settings.state_dir)
+    election, takes = Election(settings, note), RecoverableTakes(settings.state_dir)
+    healer, ends = Healer(settings, shared, election), AllocationEndTimes()
     numbers = PolicyMetrics(
         metrics_file,
         shared.supervisors.values(),
         takes.newest,
         _expiries(settings) if metrics or metrics_file else dict,
+        election,
     )
     server: PageServer | None = None
 
@@ -90,6 +96,7 @@ def run_command(
             server.show(current)
         work = CommandTaskExecutor(current, context.config, note)
         healer.set_policy(document, work)
+        election.set_policy(document, current.repository)
         return work
 
     deps = RunnerDeps(
@@ -101,18 +108,20 @@ def run_command(
             takes=takes,
             over=shared.over,
             seen_running=healer.sees_running,
+            leads=lambda: election.leads,
         ),
         executor=work_for,
         state_store=StateStore(settings.state_dir, boot_id()),
         log=note,
         metrics=numbers.update,
         healer=healer,
+        election=election,
     )
 
     async def work() -> None:
         await PolicyRunner(file, deps).run()
 
-    with runner_lock(settings.state_dir), ExitStack() as stack:
+    with runner_lock(settings.state_dir), closing(election), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it
         expire_in_background(settings)
         if metrics is not None or page is not None:

@@ -150,7 +150,7 @@ def prune_command(
     longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
     that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
     """
-    from cw_snapshot.coordinator.records import audit
+    from cw_snapshot.coordinator.records import audit, leader
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
     from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 
@@ -172,6 +172,7 @@ def prune_command(
             what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
         )
     repository = context.repository()
+    leader.require_leader(context.settings)
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
     what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}

@@ -27,6 +27,25 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "nobody takes snapshots on {{ $labels.instance }}"
+      - alert: NoPolicyLeader
+        expr: sum(cw_snapshot_runner_leads) == 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "no runner takes or heals the jobs on several nodes"
+      - alert: ClusterStoreAway
+        expr: cw_snapshot_cluster_store_up == 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} can't use the cluster's store; jobs run on, but are not healed"
+          description: "`cw-snapshot doctor` says why."
+      - alert: PolicyFilesDiffer
+        expr: cw_snapshot_runner_policy_differs > 0
+        for: 20m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} has another policy file or repository than the leader"
       - alert: SnapshotDamaged
         expr: increase(cw_snapshot_failures_total{code=~"verify-failed|drill-failed"}[1d]) > 0
         labels: {severity: page}

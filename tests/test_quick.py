@@ -23,7 +23,7 @@ PROMISES = {
 FEATURES = {
     "api", "cache", "certificates", "cluster", "containers", "drill", "encryption", "etcd", "export", "files",
     "gpu", "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report",
-    "resume", "s3", "spares", "standby", "users", "witnesses",
+    "resume", "s3", "several-runners", "spares", "standby", "users", "witnesses",
 }  # fmt: skip
 
 

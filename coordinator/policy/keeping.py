@@ -18,7 +18,7 @@ from typing import Any
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError, ExitCode
@@ -76,6 +76,7 @@ def main(arguments: Sequence[str]) -> int:
         given: dict[str, Any] = json.load(sys.stdin)
         policy = retention_policy(RetentionConfig.model_validate(given["retention"]), given["timezone"])
         repository = audit.audit_deletions(settings, open_repository(settings))
+        leader.require_leader(settings)
         gone = apply_retention(repository, arguments[0], policy, given.get("owner", ""))
     except CwError as error:
         print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))

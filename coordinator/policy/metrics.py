@@ -14,6 +14,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
@@ -69,10 +70,11 @@ class PolicyMetrics:
         supervisors: Iterable[JobSupervisor] = (),
         recoverable: Callable[[], dict[str, float]] = dict,
         expiries: Callable[[], dict[tuple[str, str], float]] = dict,
+        election: Election | None = None,
     ) -> None:
         self._expiries = expiries
         self._supervisors, self._recoverable = supervisors, recoverable
-        self._textfile = textfile
+        self._textfile, self._election = textfile, election
         self._registry = CollectorRegistry()
         self._families: list[Metric] = []
         self._registry.register(self)
@@ -84,6 +86,8 @@ class PolicyMetrics:
         families = [*_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())]
         families += _healing_families(self._supervisors)
         families += _expiry_families(self._expiries())
+        if self._election and self._election.status.shared:
+            families += _election_families(self._election)
         self._families = families
         self.publish(families)
         if self._textfile is not None:
@@ -151,6 +155,23 @@ def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:
     }
 
 
+def _election_families(election: Election) -> Iterator[Metric]:
+    status = election.status
+    leads = GaugeMetricFamily(
+        "cw_snapshot_runner_leads", "1 if this runner leads; the label names the leader.", labels=["leader"]
+    )
+    leads.add_metric([status.leader], election.leads)
+    yield leads
+    yield GaugeMetricFamily(
+        "cw_snapshot_runner_policy_differs",
+        "1 if the leader has another policy file or repository.",
+        status.differs,
+    )
+    yield GaugeMetricFamily(
+        "cw_snapshot_cluster_store_up", "1 if this runner can use the cluster's store.", not status.away
+    )
+
+
 def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
     """Yield the Prometheus metrics about automatic recovery and migration. Unlike a job's other metrics, they
     are still exported while it is down.
@@ -159,6 +180,8 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
     for supervisor in supervisors:
         if not (supervisor.whole or supervisor.issues) and supervisor.state.watched is None:
             continue  # it has ended
+        if supervisor.rules.term and not supervisor.open:
+            continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):
             family = name.removesuffix("_total")
             if name not in found:

@@ -19,6 +19,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
@@ -27,15 +28,19 @@ from cw_snapshot.coordinator.policy.config.rules import (
     assign_rules,
     grace_of,
     job_timing,
+    rules_of,
     schedule_summary,
 )
+from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.healer import Healer
+from cw_snapshot.coordinator.policy.jobs.documents import StateDocuments
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.policy.timetable import StartedRun, Timetable
+from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.state import flocked, make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -114,6 +119,7 @@ class RunnerDeps:
     now: Callable[[], Instant] = Instant.now
     poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
+    election: Election | None = None
 
 
 @dataclass(slots=True)
@@ -133,6 +139,8 @@ class PolicyRunner:
     """By job id, when the job's takes, verifications and drills last ran, and their statistics. Holds the
     jobs that a policy selects, or for which one of these is in progress.
     """
+    _saved_in: dict[str, StateStore] = field(default_factory=dict)
+    """By job id, where that state was loaded from and is saved."""
     _rules: dict[str, JobRules] = field(default_factory=dict)
     _executor: TaskExecutor = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -185,6 +193,8 @@ class PolicyRunner:
         loop.add_signal_handler(signal.SIGUSR1, self.notice)
         if self.deps.healer:
             self._spawn(self.deps.healer.run(self._poll_soon))
+        if self.deps.election:
+            self._spawn(self.deps.election.run(self._on_election))
         try:
             while not self._ending:
                 self._woken.clear()
@@ -220,7 +230,9 @@ class PolicyRunner:
         if self._noticed:
             return
         noticed = self._tables[PolicyTask.TAKE].notice(self.deps.now())
-        self.deps.log(f"notice: taking {', '.join(noticed) or 'no job; no policy has the trigger on_signal'}")
+        follows = self.deps.election and not self.deps.election.leads
+        why = "none of this machine's own has" if follows else "no policy has"
+        self.deps.log(f"notice: taking {', '.join(noticed) or f'no job; {why} the trigger on_signal'}")
         self._woken.set()
 
     # -- the loop ------------------------------------------------------------------------------
@@ -228,6 +240,11 @@ class PolicyRunner:
     def _poll_soon(self) -> None:
         self._outdated = True
         self._woken.set()
+
+    def _on_election(self) -> None:
+        self._poll_soon()
+        if self.deps.healer:
+            self.deps.healer.list_soon()
 
     def _cancel_tasks(self, which: Callable[[asyncio.Task[None]], bool]) -> None:
         for task in filter(which, self._tasks):
@@ -294,18 +311,25 @@ class PolicyRunner:
         drills and prunes.
         """
         before = set(self._tables[PolicyTask.TAKE].jobs)
+        own = self.deps.state_store.documents
+        led = self.deps.election.documents if self.deps.election else own
+        shared = led if led and led.term else None
+        jobs = [job for job in jobs if shared or not job.shared]
+        handed_over = {name for name in before if not shared and self._saved_in[name].documents.term}
         self._rules = assign_rules(self._document, jobs)
         watched: dict[PolicyTask, dict[str, ScheduledJob]] = {task: {} for task in PolicyTask}
-        schedules: dict[str, dict[str, Any]] = {name: {} for name in before}
+        schedules: dict[str, dict[str, Any]] = {name: {} for name in before - handed_over}
         for job in jobs:
             if rules := self._rules.get(job.id):
                 with isolate_job_errors(job.id, log):
+                    self._load_state(job.id, shared if shared and job.shared else own, now)
                     tasks = self._tasks_of(job, rules, now)
                     schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
                     for task, one in tasks.items():
                         watched[task][job.id] = one
-        if self._document.prune and (keeping := [r for r in self._rules.values() if r.retention]):
-            self._load_state(REPOSITORY, now)
+        applied = rules_of(self._document) if shared else self._rules  # a leader prunes for all runners
+        if led and self._document.prune and (keeping := [r for r in applied.values() if r.retention]):
+            self._load_state(REPOSITORY, shared or own, now)
             self._rules[REPOSITORY] = keeping[0]
             hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
             watched[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
@@ -320,13 +344,14 @@ class PolicyRunner:
             if (name in after and name not in before) or stats.schedule != schedule:
                 stats.schedule = schedule
                 self._save(name, now)
-        for name in sorted(before - after):
+        for name in sorted(before - after - handed_over):
             self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
         self._job_states = {job: job_state for job, job_state in self._job_states.items() if job in used}
+        self._saved_in = {job: self._saved_in[job] for job in self._job_states}
 
     def _tasks_of(self, job: RunningJob, rules: JobRules, now: Instant) -> dict[PolicyTask, ScheduledJob]:
-        job_state = self._job_states[job.id] = self._load_state(job.id, now).for_owner(job.owner)
+        job_state = self._job_states[job.id] = self._job_states[job.id].for_owner(job.owner)
         stats, healer = job_state.stats, self.deps.healer
         stats.policy = rules.policy
         if not job.from_caches:
@@ -354,10 +379,10 @@ class PolicyRunner:
             self._tables[PolicyTask.TAKE].take_now(name, self.deps.now())
         self._pod_notices = notices
 
-    def _load_state(self, job: str, now: Instant) -> PolicyJobState:
-        if job not in self._job_states:
-            self._job_states[job] = self.deps.state_store.load(job, now)
-        return self._job_states[job]
+    def _load_state(self, job: str, documents: StateDocuments, now: Instant) -> None:
+        if job not in self._job_states or self._saved_in[job].documents is not documents:
+            self._saved_in[job] = StateStore(documents, self.deps.state_store.boot)
+            self._job_states[job] = self._saved_in[job].load(job, now)
 
     def _start_due(self) -> None:
         now = self.deps.now()
@@ -365,9 +390,11 @@ class PolicyRunner:
             for start in table.start_due(now):
                 if task is PolicyTask.TAKE:
                     self._warn_if_queueing(start, now)
-                self._save(start.job, now)  # before anything happens
+                if not self._save(start.job, now):  # before anything happens
+                    table.finish_run(start.job, RunOutcome.GONE, now)
+                    continue
                 last = _LAST_TAKE if start.why in URGENT_REASONS else None
-                rules = self._rules[start.job]
+                rules = replace(self._rules[start.job], term=self._saved_in[start.job].documents.term)
                 if task is PolicyTask.TAKE:
                     self._taking_since[start.job] = now.ticks
                 elif task is PolicyTask.PRUNE:
@@ -408,15 +435,20 @@ class PolicyRunner:
         self._save(start.job, now)
         self._woken.set()
 
-    def _save(self, job: str, now: Instant) -> None:
+    def _save(self, job: str, now: Instant) -> bool:
+        """Save a job's state if that is possible. Return False if another runner serves the job by now."""
         job_state = self._job_states[job]
         for task, table in self._tables.items():
             if last_run := table.last_runs.get(job):
                 job_state.last_runs[task] = last_run
         try:
-            self.deps.state_store.save(job, job_state, now)
+            with suppress(ClusterStoreUnreachableError):  # the election logs it
+                self._saved_in[job].save(job, job_state, now)
+        except NotLeaderError:
+            return False
         except (CwError, OSError) as error:
             self.deps.log(f"{job}: its history can't be saved: {error}")
+        return True
 
     async def _sleep(self) -> None:
         """Sleep until a take or other task is due or ends, or it is time to poll the jobs."""

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
+from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
@@ -50,7 +51,8 @@ _HOOK_KILL_DELAY = timedelta(seconds=3)
 """How long a timed-out hook gets between SIGTERM and SIGKILL. It is short: unlike a take, a hook has no job
 to resume, and the node may be about to be preempted.
 """
-_JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
+_JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone", NotLeaderError.code}
+"""The error codes of a take which say that this runner has no such job to serve any more."""
 
 Log = Callable[[str], None]
 
@@ -110,19 +112,23 @@ class CommandTaskExecutor(TaskExecutor):
         if task is PolicyTask.TAKE:
             return await self._take(_TaskRun(task.value, job, rules, why.value, stats), why)
         if task is PolicyTask.PRUNE:
-            return await self._prune(stats, rules.free_after)
+            return await self._prune(stats, rules)
         return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
         """Run a cw-snapshot command as a subprocess, within the policy's timeout. The policy's limits on the
         length of the pause, and on the bytes of files copied during the pause, are passed in its environment.
         """
-        environment = self._environment
+        environment = self._environment_for(rules)
         if rules.max_pause is not None:
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
         if rules.carry_size is not None:
             environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
         return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
+
+    def _environment_for(self, rules: JobRules) -> dict[str, str]:
+        """Return the environment of a command that must not work for a former leader."""
+        return {**self._environment, TERM: rules.term} if rules.term else self._environment
 
     async def run_hook(self, hook: HookCommand, rules: JobRules, given: Mapping[str, Any]) -> CommandResult:
         """Run a user's command from the policy file, a hook or a health check, with `given` as JSON on its
@@ -206,8 +212,10 @@ class CommandTaskExecutor(TaskExecutor):
         given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
         given["owner"] = run.stats.owner
         ended = await subprocesses.run(
-            [*_RETENTION_ARGV, run.job], self._environment, _RETENTION_TIMEOUT, given
+            [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, given
         )
+        if ended.error == NotLeaderError.code:
+            return
         if ended.code != ExitCode.OK:
             await self._report_failure(run, ended.error, ended.message)
             return
@@ -249,17 +257,17 @@ class CommandTaskExecutor(TaskExecutor):
         code = f"{run.task}-failed" if tried else ended.error
         return await self._report_failure(run, code, message)
 
-    async def _prune(self, stats: JobStats, free_after: timedelta) -> RunOutcome:
+    async def _prune(self, stats: JobStats, rules: JobRules) -> RunOutcome:
         words = [
             "repo",
             "prune",
             "--json",
             "--scheduled",
             "--free-after",
-            f"{free_after.total_seconds():.0f}",
+            f"{rules.free_after.total_seconds():.0f}",
         ]
         ended = await subprocesses.run(
-            [*LOW_PRIORITY_CLI_ARGV, *words], self._environment, _MAINTENANCE_TIMEOUT
+            [*LOW_PRIORITY_CLI_ARGV, *words], self._environment_for(rules), _MAINTENANCE_TIMEOUT
         )
         if ended.code != ExitCode.OK:
             message = "; ".join(ended.document.get("problems", [])) or ended.message

@@ -7,8 +7,11 @@ writes a new term into a document, and the leader's writes and commands check th
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStore
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 HOLD = "policy/leader"
@@ -42,8 +45,14 @@ def check_term(store: ClusterStore, term: str) -> None:
 def require_term(store: ClusterStore) -> None:
     """In a command that a leader has started, raise NotLeaderError if that runner no longer leads.
 
-    Only the first call checks. A command that held its job while its runner led may finish, since the job may
-    be halfway stopped; from then on the job's epoch fences it.
+    Call it with a job just held: from then on the job's epoch fences the command.
     """
-    if (term := os.environ.pop(TERM, "")) and store.shared:
+    if (term := os.environ.get(TERM)) and store.shared:
         check_term(store, term)
+
+
+def require_leader(settings: Settings) -> None:
+    """The same for a command that holds no job. It passes while the store is away."""
+    if TERM in os.environ:
+        with suppress(ClusterStoreUnreachableError):
+            require_term(open_store(settings))

@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.policy.config.model import (
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.coordinator.policy.schedule.due import JobTiming
 from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, choose_interval
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
 T = TypeVar("T")
@@ -71,6 +72,10 @@ class RunningJob:
     before that restore is not yet durable.
     """
     owner: str = ""
+    shared: ClusterJob | None = None
+    """The job's record, if it is in a cluster's store and the leader of the runners serves the job. The
+    runner's state of the job is then in that store too.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +119,8 @@ class JobRules:
     spares: tuple[str, ...] = ()
     free_after: timedelta = FREE_AFTER
     """The grace period of the runner's prunes; the same for all policies of a file."""
+    term: str = ""
+    """For a job that the runner serves as a cluster's leader, its term. The job's commands check it."""
 
     @property
     def heals_jobs(self) -> bool:

@@ -1,8 +1,8 @@
 """The part of the policy runner that watches jobs, and recovers or migrates them automatically.
 
-It finds the jobs by reading their records in the state directory. The runner's own list of jobs would not do:
-building it waits for dead nodes, and it drops a job once its surviving ranks crash. Each job has its own
-asyncio loops, so no take, health check or other job delays a recovery.
+It finds the jobs by reading their records. The runner's own list of jobs would not do: building it waits for
+dead nodes, and it drops a job once its surviving ranks crash. Each job has its own asyncio loops, so no take,
+health check or other job delays a recovery. Of several runners, only the leader watches.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, assign_rules, rules_of
+from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import HOUR, HealingState
 from cw_snapshot.coordinator.policy.healing.migration import AutoMigration
 from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.supervisor import (
     HealingContext,
     JobSupervisor,
     blocker_from_error,
 )
-from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
+from cw_snapshot.coordinator.policy.jobs.discovery import RecentRecords, healable_jobs
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
@@ -41,12 +44,13 @@ class Healer:
     loops, and ends them when no such policy selects it any more.
     """
 
-    def __init__(self, settings: Settings, shared: HealingContext) -> None:
-        self._settings, self._shared = settings, shared
+    def __init__(self, settings: Settings, shared: HealingContext, election: Election | None = None) -> None:
+        self._settings, self._shared, self._election = settings, shared, election
+        self._woken, self._recent = asyncio.Event(), RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
-        """The ids of the jobs that are no longer watched for node loss, but whose file in the state directory
-        may still say that they are, and must be corrected. None until those files have been read.
+        """The ids of the jobs that are no longer watched for node loss, but whose saved state may still say
+        that they are, and must be corrected. None until those states have been read.
         """
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
@@ -54,6 +58,10 @@ class Healer:
     def set_policy(self, document: PolicyDocument, executor: CommandTaskExecutor) -> None:
         """Use this policy file from now on to decide which jobs are recovered or migrated automatically."""
         self._policy = document, executor
+
+    def list_soon(self) -> None:
+        """Have the jobs listed now, as after an election."""
+        self._woken.set()
 
     def healed_at(self, job: RunningJob) -> float | None:
         """Return when this incarnation was recovered or migrated, on the monotonic clock, or None."""
@@ -85,35 +93,64 @@ class Healer:
         self._shared.on_healed = on_healed
         try:
             while True:
+                self._woken.clear()
                 with suppress(Exception):  # the runner reports that jobs can't be listed
-                    await self._update_supervisors()
-                await asyncio.sleep(_LIST_INTERVAL.total_seconds())
+                    if self._follow_election():
+                        await self._update_supervisors()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LIST_INTERVAL.total_seconds()):
+                        await self._woken.wait()
         finally:
             for supervisor in self._shared.supervisors.values():
                 supervisor.open = False
             await asyncio.gather(*self._tasks)
 
+    def _follow_election(self) -> bool:
+        """Return whether this runner heals jobs. If its term has ended, end the loops of that term: another
+        leader may have changed their state, which they can no longer save.
+        """
+        state_store = self._shared.state_store
+        documents = self._election.documents if self._election else state_store.documents
+        if documents is not state_store.documents:
+            self._left, self._recent = None, RecentRecords()
+            for supervisor in self._shared.supervisors.values():
+                supervisor.open = False
+            if documents:
+                state_store = HealingStateStore(documents, state_store.boot)
+                self._shared = replace(self._shared, state_store=state_store)
+        return documents is not None
+
     async def _update_supervisors(self) -> None:
         assert self._policy is not None
         (document, executor), supervisors = self._policy, self._shared.supervisors
-        wanted = {}
+        wanted, listed, term = {}, {}, self._shared.state_store.documents.term
         if self._left is None:
             saved = await asyncio.to_thread(self._shared.state_store.load_all, self._shared.now())
             self._left = {job for job, state in saved.items() if state != _unsupervised(state)}
         left = set(self._left)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
+            for record in filter(None, (supervisor.listed for supervisor in supervisors.values())):
+                self._recent.note(record)
             jobs = await asyncio.to_thread(
-                healable_jobs, self._settings, self._shared.over, {*left, *supervisors}
+                healable_jobs, self._settings, self._shared.over, {*left, *supervisors}, self._recent
             )
+            if any(bool(job.shared) != bool(term) for job in jobs):
+                return  # the election has yet to see that the cluster file has gained or lost its store
+            listed = {job.id: job.shared for job in jobs}
             wanted = {job: rules for job, rules in assign_rules(document, jobs).items() if rules.heals_jobs}
         for job in supervisors.keys() - wanted.keys():
             supervisors[job].open = False
         for job, rules in wanted.items():
             if job not in supervisors:
-                supervisors[job] = self._new_supervisor(job, rules, executor)
+                try:
+                    supervisors[job] = self._new_supervisor(job, rules, executor)
+                except ClusterStoreUnreachableError:
+                    continue
                 self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
                 task.add_done_callback(self._tasks.discard)
-            supervisors[job].rules, supervisors[job].executor = rules, executor
+            if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
+                supervisor.rules, supervisor.executor = replace(rules, term=term), executor
+                supervisor.listed = listed[job]
         self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
 
@@ -136,6 +173,8 @@ class Healer:
         )
         try:
             supervisor.state = self._shared.state_store.load(job, self._shared.now())
+        except ClusterStoreUnreachableError:
+            raise
         except Exception as error:
             supervisor.log(f"its budget of migrations counts as spent for an hour: {error}")
             supervisor.save_state(
@@ -158,7 +197,8 @@ class Healer:
         await _send_events(supervisor)
         await supervisor.in_thread(supervisor.checker.close)
         del self._shared.supervisors[supervisor.job]
-        self._left = {*(self._left or ()), supervisor.job}
+        if self._left is not None:
+            self._left.add(supervisor.job)
 
 
 def _unsupervised(state: HealingState) -> HealingState:

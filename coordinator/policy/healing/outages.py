@@ -28,7 +28,7 @@ class Outage:
     nodes: list[str] = field(default_factory=list)
     """The nodes that are lost now."""
     trees: dict[str, str] = field(default_factory=dict)
-    """By tree number, the node that each lost tree was on."""
+    """By tree number, the node that each tree was on. A recovery may also move one that has survived."""
     evidence: list[str] = field(default_factory=list)
     code: str = RECOVERING
     """`RECOVERING`, or the error code of the last refusal or failure."""
@@ -43,8 +43,8 @@ class Outage:
 
         :param nodes: the node of each tree.
         """
-        trees = {str(tree): node for tree, node in enumerate(nodes) if node in lost}
-        return replace(self, nodes=list(lost), trees=trees | self.trees, evidence=list(evidence))
+        trees = self.trees or {str(tree): node for tree, node in enumerate(nodes)}
+        return replace(self, nodes=list(lost), trees=trees, evidence=list(evidence))
 
     def recovering(self, attempt: int, tries: int) -> Outage:
         waits_for = f"its recovery, try {attempt} of {tries}"

@@ -3,26 +3,50 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_store
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.errors import CwError
 
 _TICKS = os.sysconf("SC_CLK_TCK")
+_RECORD_AGE = 15.0
+"""For how many seconds `RecentRecords` reuses a record."""
 
 Log = Callable[[str], None]
 EndedJobs = Mapping[str, ClusterJob]
 """The records of jobs that are known to have ended, by job id."""
+
+
+class RecentRecords:
+    """Lists the active jobs of a cluster's store often, without a request for each job every time."""
+
+    def __init__(self) -> None:
+        self._read: dict[str, tuple[float, ClusterJob]] = {}
+
+    def note(self, job: ClusterJob) -> None:
+        """Take a record that was read elsewhere, and may be newer."""
+        if job.id in self._read:
+            self._read[job.id] = self._read[job.id][0], job
+
+    def active(self, jobs: ClusterJobStore) -> list[ClusterJob]:
+        """Return the records of the jobs in the store's index. A job that is new there is read at once."""
+        names, now = jobs.listed(), time.monotonic()
+        self._read = {n: one for n, one in self._read.items() if n in names and now - one[0] < _RECORD_AGE}
+        self._read |= {job.id: (now, job) for job in read_records(names - set(self._read), jobs.find) if job}
+        return [job for _, job in self._read.values()]
 
 
 def running_jobs(
@@ -34,38 +58,58 @@ def running_jobs(
     takes: RecoverableTakes | None = None,
     over: EndedJobs | None = None,
     seen_running: Callable[[ClusterJob], bool] = lambda _: False,
+    leads: Callable[[], bool] = lambda: True,
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from this machine.
+
+    With a cluster's store, the latter are the pods' jobs whose first tree is here, and for the leader all
+    that are not in pods.
 
     :param log: called with the error of any one job; the search continues.
     :param pods: remembers the Kubernetes API server's answers between calls.
     :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
     :param seen_running: tells whether a job is known to run, so that its nodes need not be asked.
     """
-    found = [
-        *_local_jobs(JobStore(settings.state_dir), log),
-        *_cluster_jobs(settings, now, log, takes, over or {}, seen_running),
-    ]
+    found = list(_local_jobs(JobStore(settings.state_dir), log))
+    jobs, own = ClusterJobStore.of(settings), {job.id for job in found}
+    try:
+        served = _shared_records(jobs, settings, own, log, leads=leads()) if jobs.shared else jobs.active(log)
+    except CwError as error:  # this machine's own jobs need no store
+        log(f"jobs on several nodes can't be listed: {error}")
+        served = []
+    known = [job for job in served if (over or {}).get(job.id) != job]
+    found += _cluster_jobs(settings, jobs, known, now, log, takes, seen_running)
     found = (pods or PodTracker()).annotate(found, log)
     return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
 
 
-def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] = ()) -> list[RunningJob]:
+def healable_jobs(
+    settings: Settings, over: EndedJobs, watched: Collection[str] = (), recent: RecentRecords | None = None
+) -> list[RunningJob]:
     """Return the jobs that a policy could recover or migrate: those that were started on a cluster's nodes,
-    not in pods, and may be running. Reads only this machine's records.
+    not in pods, and may be running. Asks no node.
 
     The newest come first, since they most likely run.
 
     :param watched: the ids of jobs to include even if they are down, unless a user stopped them.
     """
     jobs = ClusterJobStore.of(settings)
-    known = jobs.active()
-    known += filter(None, read_records(set(watched) - {job.id for job in known}, jobs.find))
+    known = recent.active(jobs) if recent and jobs.shared else jobs.active()
+    for name in set(watched) - {job.id for job in known}:
+        try:
+            known += filter(None, [jobs.find(name)])
+        except ClusterStoreUnreachableError:  # to leave it out would end its watch for good
+            raise
+        except Exception:  # noqa: S112  # a damaged record may have any shape; the runner's poll reports it
+            continue
     movable = []
     for job in sorted(known, key=lambda job: job.started, reverse=True):
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
             if not job.stopped and over.get(job.id) != job and not _namespace(job.owner):
-                movable.append(sanitize_job(RunningJob(job.id, job.incarnation, 0.0, job.labels)))
+                shared = job if jobs.shared else None
+                movable.append(
+                    sanitize_job(RunningJob(job.id, job.incarnation, 0.0, job.labels, shared=shared))
+                )
     return movable
 
 
@@ -87,16 +131,34 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
                 yield sanitize_job(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
 
 
+def _shared_records(
+    jobs: ClusterJobStore, settings: Settings, own: Collection[str], log: Log, *, leads: bool
+) -> list[ClusterJob]:
+    """Return the records in a cluster's store that this runner serves. Only the leader lists the store: in
+    Kubernetes every node has a runner.
+
+    :param own: the ids of the jobs that run on this machine alone.
+    """
+    first_trees = [view.record for view in tree_store(settings.state_dir, 0).all_running(log)]
+    in_pods = [tree.id for tree in first_trees if _namespace(tree.owner)]
+    found = [job for job in read_records(in_pods, jobs.find, log) if job and _namespace(job.owner)]
+    if leads:
+        found += [job for job in jobs.active(log) if not _namespace(job.owner)]
+    for job in found:
+        if job.id in own:
+            log(f"job {job.id} on {job.nodes[0]} is not taken: a job of this machine has the same id")
+    return [job for job in found if job.id not in own]
+
+
 def _cluster_jobs(
     settings: Settings,
+    jobs: ClusterJobStore,
+    known: Collection[ClusterJob],
     now: Instant,
     log: Log,
     takes: RecoverableTakes | None,
-    over: EndedJobs,
     seen_running: Callable[[ClusterJob], bool],
 ) -> Iterator[RunningJob]:
-    jobs = ClusterJobStore.of(settings)
-    known = [job for job in jobs.active(log) if over.get(job.id) != job]
     if settings.cluster is None or not known:
         return
     # gRPC takes as much memory as all the rest of a runner.
@@ -121,5 +183,6 @@ def _cluster_jobs(
                 tuple(job.nodes),
                 from_caches=job.restored_from in cached,
                 owner=owner_of(job),
+                shared=job if jobs.shared and not _namespace(job.owner) else None,
             )
             yield sanitize_job(found)

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.records.cluster_jobs.documents import (
 )
 from cw_snapshot.coordinator.records.cluster_jobs.entries import JobEntries
 from cw_snapshot.coordinator.records.cluster_jobs.packing import JobEntry
+from cw_snapshot.coordinator.records.leader import require_term
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError
 
@@ -165,6 +166,8 @@ class SharedJobDocuments(JobDocuments):
         with ExitStack() as held:
             with self._entries.reaching() as store:
                 held.enter_context(store.hold(_hold_key(job, kind), ""))
+                if not self._tokens:  # a command that has its job finishes, since that may be halfway stopped
+                    require_term(store)
             self._raise_epoch(job, 0, taken)
             self._tokens[job, kind] = token
             held.callback(self._release, job, kind)

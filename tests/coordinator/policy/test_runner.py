@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
+from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
@@ -68,6 +69,8 @@ class World(TaskExecutor):
     """What stands in the way of finding jobs."""
     looks: int = 0
     graces: list[timedelta] = field(default_factory=list)
+    terms: dict[str, str] = field(default_factory=dict)
+    election: Election | None = None
 
     def __post_init__(self) -> None:
         self.file = self.folder / "policy.yaml"
@@ -81,6 +84,7 @@ class World(TaskExecutor):
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         self.begun.append((job, why.value))
+        self.terms[job] = rules.term
         if task is PolicyTask.PRUNE:
             self.graces.append(rules.free_after)
         if job in self.breaks:
@@ -110,6 +114,7 @@ class World(TaskExecutor):
         deps = RunnerDeps(
             self.find, self.executor, store, self.told.append, poll_interval=timedelta(milliseconds=20)
         )
+        deps.election = self.election
         return PolicyRunner(self.file, deps)
 
     async def until(self, condition: Callable[[], Any]) -> None:
@@ -428,7 +433,9 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
         Straggler("none"),
     )
     supervisor.witness_margin = 0
-    metrics = PolicyMetrics(supervisors=[supervisor], expiries=lambda: {("node", "n1"): 1.0})
+    election = Election(Settings(tmp_path), print)
+    election.status = ElectionStatus(shared=True)
+    metrics = PolicyMetrics(None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election)
     metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"

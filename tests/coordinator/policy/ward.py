@@ -44,6 +44,8 @@ class Ward:
         self, folder: Path, fields: str = "on_node_loss: recover, migrate: {on: [nic, slow]}"
     ) -> None:
         self.folder, self.rules = folder, rules_with(fields)
+        self.place: Any = folder
+        """Or the documents of a leader."""
         self.job = ClusterJob("j", 0, ["a", "b"], [], "")
         self.time, self.booted, self.clock_error = 0.0, -50.0, 0.0
         self.sick: set[str] = set()
@@ -63,7 +65,7 @@ class Ward:
 
     def restart(self) -> None:
         shared, us = (
-            HealingContext(HealingStateStore(self.folder, str(self.booted)), self.log.append, self.now),
+            HealingContext(HealingStateStore(self.place, str(self.booted)), self.log.append, self.now),
             cast(Any, self),
         )
         self.supervisor = shared.supervisors["j"] = JobSupervisor(

@@ -1,0 +1,197 @@
+"""Elects the one runner of a cluster that serves the jobs on several nodes, and prunes.
+
+Without a cluster's store there is nothing to elect: the runner of a state directory serves all that is in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from uuid import uuid4
+
+from cw_snapshot.coordinator.cluster_store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    StoreConflictError,
+)
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import rules_of
+from cw_snapshot.coordinator.policy.jobs.documents import LocalDocuments, SharedDocuments, StateDocuments
+from cw_snapshot.coordinator.records.leader import HOLD, KEY
+from cw_snapshot.coordinator.records.operation_records import host
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import BusyError, StateDamagedError, read_json, write_json
+from cw_snapshot.errors import CwError
+
+SCHEMA = "cw-snapshot/policy-leader/1"
+_INTERVAL = 1.0
+"""Seconds between two looks at who leads."""
+_LONG_INTERVAL = 20.0
+"""The same without a store, and in a pod whose policies heal nothing: there, each of thousands of nodes has a
+runner, and the leader only prunes.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ElectionStatus:
+    """What a runner knows of the election."""
+
+    shared: bool = False
+    """Whether the cluster has a store."""
+    leader: str = ""
+    """The machine and pid of the leader; empty if none is known."""
+    away: bool = False
+    """Whether the store can't be used. The last leader then keeps taking."""
+    differs: bool = False
+    """Whether the leader has another policy file or repository than this runner."""
+
+
+class Election:
+    """One runner's part in the election. The caller must hold the state directory's runner lock."""
+
+    def __init__(self, settings: Settings, log: Callable[[str], None]) -> None:
+        self._settings, self._log = settings, log
+        self._who = f"{host()}, pid {os.getpid()}"
+        self._local = LocalDocuments(settings.state_dir)
+        self._term_file = settings.state_dir / "policy" / "term.json"
+        """Has the term while this state directory's runner leads. With it, a leader that is restarted while
+        the store is away goes on taking.
+        """
+        self._store: ClusterStore | None = None
+        self._hold: ExitStack | None = None
+        self._policy, self._heals, self._cleaned = "", False, False
+        self.status = ElectionStatus()
+        self.documents: StateDocuments | None = self._local
+        """The saved state of the jobs on several nodes and of prunes; None unless this runner serves them. It
+        is a new object in each term.
+        """
+        with suppress(CwError):  # the first round reports it
+            self._open()
+
+    @property
+    def leads(self) -> bool:
+        return self.documents is not None
+
+    def set_policy(self, document: PolicyDocument, repository: object) -> None:
+        """Note what this runner applies, to compare it with the leader's. Comments and layout don't count."""
+        text = f"{repository}\n{document.model_dump_json(exclude_defaults=True, warnings=False)}"
+        self._policy = sha256(text.encode(errors="replace")).hexdigest()
+        self._heals = any(rules.heals_jobs for rules in rules_of(document).values())
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Take part in the election until cancelled. A leader then still leads, until `close`."""
+        while self._settings.cluster is not None:
+            before = self.status, self.documents
+            await asyncio.to_thread(self.vote)
+            if (self.status, self.documents) != before:
+                on_change()
+            slow = not self.status.shared or ("KUBERNETES_SERVICE_HOST" in os.environ and not self._heals)
+            await asyncio.sleep(_LONG_INTERVAL if slow else _INTERVAL)
+
+    def close(self) -> None:
+        """Give up the hold, so that another runner leads at once."""
+        if hold := self._hold:
+            self._hold = None
+            hold.close()
+
+    def vote(self) -> None:
+        """Find out who leads, and become the leader if nobody does. Blocks, and never raises."""
+        try:
+            if store := self._open():
+                with suppress(StoreConflictError):  # the next round tells who has won
+                    self._elect(store)
+                if self.status.away:
+                    self._log("the cluster's store is back")
+                self.status = replace(self.status, away=False)
+        except Exception as error:  # not even a defect may end the election
+            self._note_away(error)
+
+    def _open(self) -> ClusterStore | None:
+        """Return the cluster's store, or None if it has none. In a pod the cluster file may appear late."""
+        opened = open_store(self._settings)
+        store = opened if opened.shared else None
+        if store is not self._store or opened.shared != self.status.shared:
+            self.close()
+            self._store, self.status = store, ElectionStatus(shared=store is not None)
+            self.documents = None if store else self._local
+        return store
+
+    def _elect(self, store: ClusterStore) -> None:
+        """The document is read before the hold is checked, and written by that version. So a runner that is
+        stopped at any point can't replace its successor's term.
+        """
+        document, version = _read(store)
+        holder = store.holder(HOLD)
+        if holder != self._who:
+            self.close()
+        if holder is None:
+            with suppress(BusyError), ExitStack() as hold:
+                hold.enter_context(store.hold(HOLD, self._who))
+                self._hold = hold.pop_all()
+        if self._hold:
+            self._lead(store, document, version)
+        else:
+            self._follow(holder or "", document)
+
+    def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
+        documents = self.documents
+        if not (isinstance(documents, SharedDocuments) and document.get("term") == documents.term):
+            documents, self._cleaned = SharedDocuments(store, uuid4().hex), False
+        wanted = {"schema": SCHEMA, "term": documents.term, "who": self._who, "policy": self._policy}
+        if wanted != document:
+            store.put(KEY, wanted, version)
+        documents.away = None
+        if documents is not self.documents:
+            self.documents = documents
+            with suppress(OSError):
+                write_json(self._term_file, {"term": documents.term})
+        elif not self._cleaned:  # not in the first round: a job may be waiting for its recovery
+            documents.delete_old()
+            self._cleaned = True
+        if self.status.leader != self._who:
+            self._log(f"this runner leads ({self._who}): it serves the jobs on several nodes, and prunes")
+        self.status = replace(self.status, leader=self._who, differs=False)
+
+    def _follow(self, leader: str, document: Document) -> None:
+        self.documents = None
+        with suppress(OSError):
+            self._term_file.unlink(missing_ok=True)
+        if leader and leader != self.status.leader:
+            self._log(f"another runner leads ({leader}): this one serves only the jobs of its own machine")
+        differs = document.get("who") == leader and document.get("policy") != self._policy
+        if differs and (leader, differs) != (self.status.leader, self.status.differs):
+            self._log(
+                f"warning: the leader ({leader}) has another policy file or repository. Jobs on several "
+                "nodes follow whichever runner leads, and only its repository is pruned: give all the same"
+            )
+        self.status = replace(self.status, leader=leader, differs=differs)
+
+    def _note_away(self, error: Exception) -> None:
+        if self.documents is self._local:
+            self.documents = None
+        elif self.documents is None and self._store:
+            with suppress(StateDamagedError, KeyError, TypeError):
+                self.documents = SharedDocuments(self._store, str(read_json(self._term_file)["term"]))
+        if isinstance(self.documents, SharedDocuments) and isinstance(error, ClusterStoreUnreachableError):
+            self.documents.away = error
+        if self.status.away:
+            return
+        self.status = replace(self.status, shared=True, away=True)
+        why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+        takes = "this runner keeps taking them" if self.leads else "the last leader keeps taking them"
+        self._log(f"warning: {why.rstrip('.')}. No job is recovered or migrated until it is back; {takes}")
+
+
+def _read(store: ClusterStore) -> tuple[Document, str | None]:
+    """Return the leader's document and its version. A missing or damaged one is empty."""
+    try:
+        found = store.get(KEY)
+    except StateDamagedError as error:
+        return {}, str(error.fields["version"])
+    return (found.document, found.version) if found else ({}, None)
