@@ -73,7 +73,7 @@ def write_command(
     if not named:
         raise UsageError(what=f"name the nodes, or give --slurm: no node's files were issued in {folder}")
     members = resolve(parse_hosts([etcd or ""]), setup.etcd_members())
-    gains_store = bool(members) and path.exists() and not ClusterFile.load(path).store
+    old = ClusterFile.load(path) if path.exists() else None
     file = write_cluster_file(
         path,
         setup.endpoints(named, port),
@@ -94,7 +94,10 @@ def write_command(
                 [f"export CW_SNAPSHOT_CLUSTER={quote(str(path))}"],
             )
         )
-    if gains_store:
+    if old and old.store and (old.nodes, old.spares) != (file.nodes, file.spares):
+        what = "copy it to the other machines that run commands, and tell the store"
+        steps.append((what, ["cw-snapshot cluster publish"]))
+    if old and file.store and not old.store:
         steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))
     steps.append(("check the cluster", ["cw-snapshot doctor"]))
     shown = "any idle node" if file.spares is None else compress(file.spares) or "none"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from cw_snapshot.coordinator.input_files import first_errors
 from cw_snapshot.coordinator.open_repository import open_repository, repository_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, SystemFailedError
@@ -34,16 +35,25 @@ def check_cluster(settings: Settings) -> list[Finding]:
     from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
     from cw_snapshot.coordinator.diagnostics.cluster_checks import check_nodes
     from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
+    from cw_snapshot.coordinator.schedulers.membership import Membership
 
     try:
-        cluster = Cluster.load(settings.cluster)
+        cluster, members = Cluster.load(settings.cluster), Membership.of(settings)
     except CwError as error:
         return [_finding("cluster-file", Severity.REFUSAL, error)]
     what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
     findings = [Finding("cluster-file", Severity.OK, what)]
+    if members.file and members.file.warnings:
+        evidence, fix = "; ".join(first_errors(members.file.warnings)), "correct them"
+        findings.append(
+            Finding("cluster-file", Severity.WARNING, "the cluster file has mistakes", evidence, fix)
+        )
     if os.geteuid() == 0:
         findings += check_store(settings)
-        findings += check_nodes(cluster, settings.repository)
+        listed = members.listing()
+        findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listed.problems]
+        out_of_service = [one.node for one in listed.nodes if one.off or one.drained]
+        findings += check_nodes(cluster, settings.repository, out_of_service)
         findings += check_flows(settings.cluster)
     return findings
 

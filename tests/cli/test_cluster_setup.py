@@ -75,6 +75,7 @@ def test_three_commands(cluster: Run, run: Run, etc: Path) -> None:
     assert all(files_of(etc, node).signer for node in nodes)
     assert (etc / "nodes/gpu02/agent.env").read_text() == "AGENT_NODE=gpu02\nAGENT_LISTEN=127.0.0.12:7431\n"
     assert {path.stat().st_mode & 0o777 for path in keys(etc)} == {0o600}
+    assert "cluster publish" in cluster("write", "--spares", "gpu02").out
 
     def verifies(line: str) -> bool:
         words = ["openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", *line.split()]

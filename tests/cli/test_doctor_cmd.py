@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -66,3 +67,16 @@ def test_the_settings_are_checked(run: Run, tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(tmp_path / "nodes.json"))
     severity, what = checked()["cluster-file"]
     assert severity == "refusal" and "nodes.json" in what
+
+
+def test_mistakes_in_the_cluster_file_are_findings(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cw_snapshot.snapshot.preflight.machine.machine_checks.all_checks", list)
+    monkeypatch.setattr(doctor_cmd, "find_leftovers", list)
+    files = dict.fromkeys(("authority", "certificate", "key"), "missing")
+    file = tmp_path / "cluster.json"
+    file.write_text(json.dumps({"schema": "cw-snapshot/cluster/1", **files, "nodes": {}, "spare": []}))
+    found = run("doctor", "--json", "--cluster", str(file)).json["findings"]
+    bad = {one["code"]: one for one in found if one["severity"] != "ok"}
+    assert "is spares meant?" in bad["cluster-file"]["evidence"] and "missing" in bad["certificates"]["what"]

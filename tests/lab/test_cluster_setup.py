@@ -226,6 +226,12 @@ def test_a_cluster_with_the_usual_mistakes(machines: Machines, tmp_path: Path) -
     ]
     assert found == {}
 
+    machines.agents["n3"].kill()
+    machines.agents["n3"].wait()
+    assert machines.engine.run("cluster", "drain", "n3").code == 0
+    [(what, evidence)] = machines.findings()["agents"]
+    assert "off or drained" in what and evidence == "n3"
+
 
 @pytest.mark.slow
 def test_the_nodes_of_a_real_slurm(machines: Machines) -> None:
