@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
     ExitCode.HARMED,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.REFUSED: "refused; the job runs where it was",
         ExitCode.ABORTED: "aborted; the job runs where it was",

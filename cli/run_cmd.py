@@ -17,6 +17,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     "run",
     ExitCode.REFUSED,
     ExitCode.ABORTED,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.OK: "the job was started; with --wait the job's own status is passed on",
         ExitCode.REFUSED: "refused; nothing was started",

@@ -189,6 +189,7 @@ class Recovery:
 
     def _abort_operations(self) -> None:
         """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
+        self._jobs.confirm(self._job)  # if we have lost our hold, they may be our successor's
         ended = abort_takes_and_migrations(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
         ended += abort_remote_takes_and_migrations(self._settings, self._job, deadlines.HURRIED_ABORT)
         self._report.notes += [f"aborted {name}" for name in ended]
