@@ -16,6 +16,7 @@ from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
 _NAME = r"[a-z0-9][a-z0-9.-]{0,252}"
+_NAMESPACE = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 
 @command(
@@ -33,8 +34,13 @@ _NAME = r"[a-z0-9][a-z0-9.-]{0,252}"
     metavar="DIR",
     help="With --join: the folder with the CA's tls.crt and tls.key.",
 )
+@click.option(
+    "--store-namespace", "store", metavar="NAME", help="Keep the cluster's store in this namespace."
+)
 @click.argument("folder", type=GivenPath())
-def kubernetes_peers_command(service: str, join: str | None, authority: Path | None, folder: Path) -> None:
+def kubernetes_peers_command(
+    service: str, join: str | None, authority: Path | None, store: str | None, folder: Path
+) -> None:
     """Keep FOLDER/cluster.json in step with the agents' pods, until SIGTERM.
 
     The DaemonSet in deploy/kubernetes runs it before and beside each agent. The log goes to stderr; --json
@@ -48,10 +54,12 @@ def kubernetes_peers_command(service: str, join: str | None, authority: Path | N
         raise click.BadParameter(f"{service!r} is not NAMESPACE/NAME", param_hint="--service")
     if join is not None and not re.fullmatch(_NAME, join):
         raise click.BadParameter(f"{join!r} is not a node's name", param_hint="--join")
+    if store is not None and not re.fullmatch(_NAMESPACE, store):
+        raise click.BadParameter(f"{store!r} is not a namespace's name", param_hint="--store-namespace")
     if (join is None) != (authority is None):
         raise click.UsageError("Give both --join and --authority-dir, or neither.")
     namespace, name = service.split("/")
-    peers = ClusterFileWriter(KubernetesApi.in_cluster(), namespace, name, folder)
+    peers = ClusterFileWriter(KubernetesApi.in_cluster(), namespace, name, folder, store)
     if join is None or authority is None:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
         peers.follow(note)

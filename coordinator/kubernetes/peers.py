@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NoReturn
 
-from cw_snapshot.coordinator.cluster_file import SCHEMA
+from cw_snapshot.coordinator.cluster_file import SCHEMA, STORE_SCHEMA
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 
 _WATCH = timedelta(minutes=1)
@@ -42,10 +42,17 @@ def addresses_of(slices: Any) -> dict[str, str]:
 class ClusterFileWriter:
     """Keeps the cluster file, `cluster.json`, up to date with the addresses of the agents' pods. The file is
     in the folder that holds this pod's TLS certificates (:mod:`certificates`).
+
+    :param store: the namespace of the cluster's store; None if each node keeps its own records.
     """
 
-    def __init__(self, api: KubernetesApi, namespace: str, service: str, folder: Path) -> None:
+    def __init__(
+        self, api: KubernetesApi, namespace: str, service: str, folder: Path, store: str | None = None
+    ) -> None:
         self._api = api
+        self._head: dict[str, object] = {"schema": SCHEMA}
+        if store:
+            self._head = {"schema": STORE_SCHEMA, "store": {"kubernetes": {"namespace": store}}}
         self._path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         self._selector = f"kubernetes.io/service-name={service}"
         self._file = folder / "cluster.json"
@@ -75,7 +82,7 @@ class ClusterFileWriter:
         identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}
         draft = self._file.with_suffix(".new")
         draft.touch(0o600)
-        draft.write_text(json.dumps({"schema": SCHEMA, **identity, "nodes": nodes}, indent=1))
+        draft.write_text(json.dumps({**self._head, **identity, "nodes": nodes}, indent=1))
         draft.replace(self._file)
         return version
 

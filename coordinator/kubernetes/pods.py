@@ -8,15 +8,24 @@ from typing import Any
 
 _JOBSET = "jobset.sigs.k8s.io/jobset-name"
 CORDON = "node.kubernetes.io/unschedulable"
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
+"""The taint by which an operator or a fencing controller says that a node is powered off ("Non-graceful node
+shutdown handling" in Kubernetes' documentation).
+"""
 _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeDeletedByClusterAutoscaler"))
 """The keys of the taints that show that an autoscaler is draining a node: Karpenter's (one since its version
 1.0, one before) and the cluster autoscaler's. These drain a node without cordoning it.
 """
 
 
+def taints_of(node: Any) -> frozenset[str]:
+    """Return the keys of a core/v1 Node's taints."""
+    return frozenset(taint["key"] for taint in node.get("spec", {}).get("taints") or [])
+
+
 def drain_taints(node: Any) -> frozenset[str]:
     """Return the taints of a core/v1 Node that say that an autoscaler is emptying it."""
-    return _DRAINS.intersection(taint["key"] for taint in node.get("spec", {}).get("taints") or [])
+    return _DRAINS & taints_of(node)
 
 
 @dataclass(frozen=True, slots=True)

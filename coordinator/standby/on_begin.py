@@ -7,6 +7,7 @@ tree is restored or it is told to start.
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import re
@@ -18,6 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
@@ -33,6 +35,7 @@ from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
 from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import libraries_for
@@ -44,6 +47,8 @@ from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.format.commit import SnapshotRef
+
+_MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
 
 
 class ContainerTaintedError(CwError):
@@ -61,10 +66,24 @@ def handle_begin(caller: StandbyClient) -> None:
 
     :raises CwError: the job could be neither restored nor started.
     """
-    admit(caller)
-    threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
     deadline = time.monotonic() + caller.request.wait.total_seconds()
+    threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
+    _admit_patiently(caller, deadline)
     (_wait_for_decision if caller.request.tree else _coordinate)(caller, deadline)
+
+
+def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
+    """Wait for the cluster's store if it is away. A refusal would count as a failure of the job."""
+    for tries in itertools.count():
+        try:
+            admit(caller)
+            return
+        except ClusterStoreUnreachableError as error:
+            if time.monotonic() > deadline:
+                raise
+            if not tries:
+                caller.log(f"waiting: {error}")
+        time.sleep(deadlines.SILENCE.total_seconds())
 
 
 def _interrupt_on_hangup(caller: StandbyClient) -> None:
@@ -103,12 +122,12 @@ def _coordinate(caller: StandbyClient, deadline: float) -> None:
                 standbys, silent = _gather(caller, silence)
                 return _resume_or_start(caller, standbys, silent)
         except CwError as error:
-            passes = error.code in RETRY_LATER or isinstance(error, ContainersIncompleteError)
+            passes = error.code in RETRY_LATER or isinstance(error, _MAY_PASS)
             if not passes or time.monotonic() > deadline:
                 with suppress(CwError):
                     _send_decision(caller, standbys, error=error_document(error))
                 raise
-            nodes = error.evidence if error.code == "nodes-may-run-job" else []
+            nodes = error.evidence if error.code in ("nodes-may-run-job", "pod-node-silent") else []
             if last_logged != (last_logged := " ".join(["waiting:", error.message, *nodes])):
                 caller.log(last_logged)
         # At random, so that two rivals don't step back for each other for ever.
@@ -117,16 +136,20 @@ def _coordinate(caller: StandbyClient, deadline: float) -> None:
 
 def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
     """Return the waiting standby of each of the job's trees, from all nodes, and the unreachable nodes that
-    count as dead.
+    count as dead. For pods, record the standbys' nodes as the job's hosts.
     """
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)
+    hosts = PodHosts.read(caller.settings, caller.job) if caller.container.namespace and caller.node else None
     if caller.settings.cluster is not None:
         from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
 
-        others, silent = peers.find_remote_standbys(caller, silence)
+        others, silent = peers.find_remote_standbys(caller, silence, hosts)
         waiting += others
-    return gather(caller.standby, waiting), silent
+    standbys = gather(caller.standby, waiting)
+    if hosts:
+        hosts.replace([one.node for one in standbys], f"{caller.node}/{caller.key}")
+    return standbys, silent
 
 
 def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import socket
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.state import write_json
-from cw_snapshot.errors import ExitCode
+from cw_snapshot.errors import CwError, ExitCode
 
 
 def handle_ended(caller: StandbyClient) -> None:
@@ -27,7 +29,31 @@ def handle_ended(caller: StandbyClient) -> None:
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
+    else:
+        # A take may still be reading shadows, which would die with the container.
+        while caller.is_busy():
+            time.sleep(deadlines.POLL.total_seconds())
+    if caller.container.namespace and caller.request.tree == 0 and caller.settings.cluster:
+        caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
+        with suppress(CwError):  # the job's next pod then asks the nodes
+            _release_hosts(caller)
+
+
+def _release_hosts(caller: StandbyClient) -> None:
+    """Remove the nodes on which a pod's job has ended from its hosts. A node that is drained and then
+    switched off must not hold up the job's next pod.
+    """
+    from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
+
+    hosts = PodHosts.read(caller.settings, caller.job)
+    if hosts is None or hosts.standby != f"{caller.node}/{caller.key}":
         return
-    # A take may still be reading shadows, which would die with the container.
-    while caller.is_busy():
-        time.sleep(deadlines.POLL.total_seconds())
+    left, deadline = set[str](), time.monotonic() + deadlines.GONE.total_seconds()
+    if not caller.alone:
+        from cw_snapshot.coordinator.standby.peers import still_occupied  # gRPC is slow to import
+
+        left = still_occupied(caller, hosts.nodes)
+        while left and time.monotonic() < deadline:
+            time.sleep(deadlines.SILENCE.total_seconds())
+            left = still_occupied(caller, sorted(left))
+    hosts.replace(left, hosts.standby)

@@ -10,7 +10,12 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, describe_nodes, describe_nodes_patiently
+from cw_snapshot.coordinator.cluster.jobs import (
+    ClusterJobRunsError,
+    describe_nodes,
+    describe_nodes_patiently,
+    vacant_nodes,
+)
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -19,6 +24,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
@@ -34,18 +40,25 @@ def _responding(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wi
     return {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
 
 
-def find_remote_standbys(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
+def find_remote_standbys(
+    caller: StandbyClient, silence: SilentNodes, pod_hosts: PodHosts | None = None
+) -> tuple[list[Standby], list[str]]:
     """Return the job's waiting standbys on other nodes, and the unreachable nodes that count as dead.
 
     :raises ClusterJobRunsError: the job still runs on some node.
-    :raises NodesMayRunJobError: it may still run on an unreachable node.
+    :raises NodesMayRunJobError, PodNodeSilentError: it may still run on an unreachable node.
     """
     cluster = _cluster(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
     if running := [node for node, facts in awake.items() if caller.job in facts.running_jobs]:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
+    if pod_hosts:  # also those whose agent has left the cluster file
+        pod_hosts.require_dead(_not_off(caller, [n for n in pod_hosts.nodes if n not in awake]), caller.node)
     silent = [node for node in cluster.nodes if node not in awake]
     signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in _not_off(caller, silent)}))
+    for node in pod_hosts.nodes if pod_hosts else ():
+        if signs.get(node) is ProbeResult.NONE:  # Kubernetes has just said that it is dead
+            del signs[node]
     hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
     if doubts := silence.reasons_to_wait(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
@@ -68,6 +81,11 @@ def _hosts(caller: StandbyClient) -> set[str]:
         with suppress(IntegrityError, SnapshotNotFoundError):
             hosts.update(one.node for one in repository.read_commit(ref).nodes)
     return hosts
+
+
+def still_occupied(caller: StandbyClient, nodes: Sequence[str]) -> set[str]:
+    """Return those of these nodes that don't say that the job has ended there."""
+    return set(nodes) - set(vacant_nodes(caller.job, _cluster(caller).only(nodes)))
 
 
 def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import SocketLimits
 from cw_snapshot.coordinator.shares.slots import SlotLimit
+from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
 from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
@@ -40,6 +41,8 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     :raises CwError: the settings name no repository, or the folder can't be used.
     """
     repository_url(settings)
+    if node and settings.cluster:
+        adopt_running_pods(settings, node)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
     attendant = "cw_snapshot.coordinator.standby.attendant"
     local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)

@@ -15,7 +15,7 @@ class SilentNodes:
 
     A waiting standby means that the scheduler has restarted the job's containers. That is accepted as proof
     of death for a node that does not react at all, but not for one that still reacts to a connection to its
-    agent's port.
+    agent's port. With the store in Kubernetes, the nodes of a pod's job need more: see :mod:`pod_hosts`.
 
     :param patience: for how many seconds a node must show no sign of life.
     """

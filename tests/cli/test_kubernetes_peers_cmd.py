@@ -14,6 +14,7 @@ import pytest
     [
         ("--service agents", "is not NAMESPACE/NAME"),
         ("--service ours/agents --join n1", "both --join and --authority"),
+        ("--service ours/agents --store-namespace a.b", "is not a namespace's name"),
         ("--service ours/agents", "run this command in the agent's pod"),
     ],
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import time
@@ -84,12 +85,33 @@ class Kubernetes:
     def pods(self, namespace: str) -> list[Any]:
         return list(json.loads(self.kubectl("get", "pods", "-n", namespace, "-o", "json"))["items"])
 
+    def link(self, node: str, state: str) -> None:
+        """Set a node's only link `up` or `down`."""
+        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
+        subprocess.run([*enter, "ip", "link", "set", node, state], env=self.environment, check=True)
+
+    @contextmanager
+    def api_server_away(self) -> Iterator[None]:
+        (control,) = _children(int((self.folder / "pid").read_text()))
+        (server,) = (
+            p for p in _children(control) if Path(f"/proc/{p}/comm").read_text() == "kube-apiserver\n"
+        )
+        os.kill(server, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(server, signal.SIGCONT)
+
     def pids(self, pod: Any, container: str) -> list[int]:
         """A container's processes, by this machine's numbers."""
         status = next(one for one in pod["status"]["containerStatuses"] if one["name"] == container)
         top = Path((self.folder / pod["spec"]["nodeName"] / "cgroups").read_text().split()[0])
         cgroup = next(top.rglob(status["containerID"].removeprefix("containerd://")))
         return [int(pid) for pid in (cgroup / "cgroup.procs").read_text().split()]
+
+
+def _children(pid: int) -> list[int]:
+    return [int(child) for child in subprocess.check_output(["pgrep", "--parent", str(pid)]).split()]
 
 
 def _own_cgroups() -> Iterator[Path]:

@@ -56,8 +56,11 @@ def host_folders(paths: list[str]) -> tuple[list[Any], list[Any]]:
     return volumes, mounts
 
 
-def deploy(cluster: Kubernetes, *components: str) -> None:
-    """Install or update the agents, and wait for them."""
+def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
+    """Install or update the agents, and wait for them.
+
+    :param store: False for the arguments of the manifests that were released before the store.
+    """
     overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
     if not overlay.exists():
         overlay.mkdir()
@@ -73,6 +76,10 @@ def deploy(cluster: Kubernetes, *components: str) -> None:
         "initContainers": [{"name": "join", "volumeMounts": mounts}],
         "containers": [{"name": name, "volumeMounts": mounts} for name in ("agent", "policy", "peers")],
     }
+    if not store:
+        peers = ["kubernetes-peers", "--service=$(NAMESPACE)/agents", "/run/peers"]
+        pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority=/authority"]
+        pod["containers"][2]["args"] = peers
     ours = {"namespace": "cw-snapshot"}
     patch = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "agent", **ours}}
     spec = {"template": {"spec": pod}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}}}

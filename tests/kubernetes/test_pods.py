@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -17,8 +18,11 @@ from typing import Any
 import pytest
 import yaml
 
+from cw_snapshot.coordinator.cluster_store.kubernetes.objects import object_name
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.snapshot.kernel import procfs
 from tests.kubernetes import images
-from tests.kubernetes.cluster import Kubernetes, until
+from tests.kubernetes.cluster import NODES, Kubernetes, until
 from tests.kubernetes.deployment import (
     STEPS,
     Tenant,
@@ -66,6 +70,11 @@ def kill(pids: list[int]) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+def is_first_process(pid: int) -> bool:
+    """Whether it is pid 1 of its container, which gets the kubelet's SIGTERM."""
+    return procfs.status(pid)["NSpid"].split()[-1] == "1"
 
 
 def replace_agents(cluster: Kubernetes) -> None:
@@ -211,6 +220,72 @@ def test_four_capabilities_suffice_inside_a_pod(cluster: Kubernetes, tenant: New
     team.kubectl("delete", "pod", name_of(first[0]))
     team.training(after=first)
     assert team.finish() == ["done"]
+
+
+def stored(cluster: Kubernetes, key: str) -> Any:
+    found = ["get", "configmap", "-n", "cw-snapshot-store", object_name(key), "--ignore-not-found"]
+    return json.loads(cluster.kubectl(*found, "-o", r"jsonpath={.data.document\.json}") or "null")
+
+
+def test_two_pods_outlast_the_upgrade_to_a_store_and_its_outage(
+    cluster: Kubernetes, tenant: NewTenant
+) -> None:
+    deploy(cluster, store=False)
+    team = tenant("upgraded")
+    job, name = team.example("jobset.yaml"), f"{team.name}.mixtral"
+    job["spec"]["template"]["spec"]["affinity"] = APART
+    cluster.apply(job)
+    first = team.training(2)
+    assert stored(cluster, f"pods/{name}.json") is None
+    deploy(cluster)
+    assert until("it is adopted", lambda: stored(cluster, f"pods/{name}.json"))["nodes"] == list(NODES)
+    assert name in on_node(cluster, node_of(first[1]), "ps"), "rank 1's node knows the job too"
+
+    pids = [cluster.pids(pod, "train") for pod in first]
+    with cluster.api_server_away():
+        steps = len(losses(team.data)["losses.0"])
+        until("the job makes steps", lambda: len(losses(team.data)["losses.0"]) > steps + 2)
+        os.kill(next(pid for pid in pids[1] if is_first_process(pid)), signal.SIGTERM)
+        until("both pods end", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids[0] + pids[1]))
+    # The Job fails with the first pod that is reported, and may delete the other.
+    assert set(until("Kubernetes knows", lambda: exit_codes(team))) == {75}
+
+    team.kubectl("delete", "job/mixtral", "--cascade=foreground")
+    cluster.apply(job)
+    team.training(2)
+    assert_continued(team, 2)
+    until("its nodes are released", lambda: stored(cluster, f"pods/{name}.json") is None)
+
+
+def test_a_silent_node_keeps_its_job_until_it_is_out_of_service(
+    cluster: Kubernetes, tenant: NewTenant
+) -> None:
+    team = tenant("silent")
+    job = team.example("job.yaml")
+    del job["spec"]["podReplacementPolicy"], job["spec"]["podFailurePolicy"]  # they wait for the old pod
+    cluster.apply(job)
+    (old,) = team.training()
+    node, pids = node_of(old), cluster.pids(old, "train")
+    on_node(cluster, node, "take", f"{team.name}.llama")
+    taint = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+    cluster.link(node, "down")
+    try:
+        cluster.kubectl("cordon", node)
+        team.kubectl("delete", "pod", name_of(old), "--force", "--wait=false")
+        (new,) = until("the next pod runs", lambda: [p for p in team.pods("Running") if node_of(p) != node])
+        told = f"kubectl taint node {node} {taint}"
+        until("it says what to type", lambda: told in team.kubectl("logs", name_of(new)))
+        time.sleep(2 * deadlines.GONE.total_seconds())  # after which silence alone once counted as death
+        assert "goes on" not in team.kubectl("logs", name_of(new))
+        kill(pids)
+        cluster.kubectl(*told.split()[1:])
+        until("it goes on", lambda: "goes on from" in team.kubectl("logs", name_of(new)))
+    finally:
+        cluster.link(node, "up")
+        cluster.run("taint", "node", node, f"{taint}-")
+    assert team.finish() == ["done"]
+    assert set(losses(team.data)["losses.0"]) == set(undisturbed(1)["losses.0"])
+    wait_for_agents(cluster)
 
 
 @pytest.mark.parametrize("components", [[], ["least-privilege"]], ids=["privileged", "least"])

@@ -17,7 +17,11 @@ from datetime import timedelta
 from http import HTTPStatus
 from typing import Any, Literal
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.cluster_store.interface import (
+    ClusterStoreDeniedError,
+    ClusterStoreUnreachableError,
+    StoreConflictError,
+)
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 
 _PATHS = {
@@ -34,7 +38,7 @@ _PAGE = 200
 _REFUSED = (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND)
 
 
-class KubernetesRefusesError(ClusterStoreUnreachableError):
+class KubernetesRefusesError(ClusterStoreDeniedError):
     """The cluster's store, {store}, refuses: {why}
 
     Fix: apply deploy/kubernetes/base/store.yaml, which has the namespace and its Role. Outside a pod, the

@@ -25,7 +25,8 @@ spec:
       initContainers:
         - name: join
           image: localhost/cw-snapshot
-          args: [kubernetes-peers, --service=$(NAMESPACE)/agents, --join=$(NODE), --authority=/authority, /run/peers]
+          args: [kubernetes-peers, --service=$(NAMESPACE)/agents, --store-namespace=$(NAMESPACE)-store,
+                 --join=$(NODE), --authority=/authority, /run/peers]
           env: &place
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -77,7 +78,7 @@ spec:
           volumeMounts: *node
         - name: peers
           image: localhost/cw-snapshot
-          args: [kubernetes-peers, --service=$(NAMESPACE)/agents, /run/peers]
+          args: [kubernetes-peers, --service=$(NAMESPACE)/agents, --store-namespace=$(NAMESPACE)-store, /run/peers]
           env: *place
           resources: {requests: {cpu: 10m, memory: 64Mi}}
           securityContext: *confined

@@ -1,7 +1,7 @@
 # The agents. docs/guides/kubernetes.md shows the overlay that names your image and repository.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [namespace.yaml, quota.yaml, rbac.yaml, agent.yaml, network.yaml, read-only-claim.yaml]
+resources: [namespace.yaml, quota.yaml, rbac.yaml, store.yaml, agent.yaml, network.yaml, read-only-claim.yaml]
 configMapGenerator:
   # CW_SNAPSHOT_* of docs/reference/settings.md. A change replaces the agents' pods.
   - name: settings

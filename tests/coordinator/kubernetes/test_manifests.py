@@ -9,11 +9,12 @@ import yaml
 
 DEPLOY = Path(__file__).parents[3] / "deploy/kubernetes"
 
+_FILES = yaml.safe_load((DEPLOY / "base/kustomization.yaml").read_text())["resources"]
+OBJECTS = [one for name in _FILES for one in yaml.safe_load_all((DEPLOY / "base" / name).read_text())]
+
 
 def base(kind: str) -> Any:
-    names = yaml.safe_load((DEPLOY / "base/kustomization.yaml").read_text())["resources"]
-    objects = [one for name in names for one in yaml.safe_load_all((DEPLOY / "base" / name).read_text())]
-    (found,) = (one for one in objects if one["kind"] == kind)
+    (found,) = (one for one in OBJECTS if one["kind"] == kind)
     return found
 
 
@@ -32,6 +33,17 @@ def test_the_priority_class_has_a_quota() -> None:
     quota = base("ResourceQuota")
     assert quota["metadata"]["namespace"] == base("DaemonSet")["metadata"]["namespace"]
     assert quota["spec"]["scopeSelector"]["matchExpressions"][0]["values"] == [POD["priorityClassName"]]
+
+
+def test_agents_write_only_in_the_namespace_of_their_store() -> None:
+    writing = [
+        role["metadata"].get("namespace")
+        for role in OBJECTS
+        if any(set(rule["verbs"]) - {"get", "list", "watch"} for rule in role.get("rules", ()))
+    ]
+    assert writing == [f"{base('DaemonSet')['metadata']['namespace']}-store"]
+    for container in (POD["initContainers"][0], POD["containers"][2]):
+        assert "--store-namespace=$(NAMESPACE)-store" in container["args"]
 
 
 def test_one_setting_reaches_every_use_of_the_host_folder() -> None:

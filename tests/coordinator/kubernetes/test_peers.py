@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster_file import ClusterFile, KubernetesConfig
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.kubernetes.certificates import issue
 from cw_snapshot.coordinator.kubernetes.peers import ClusterFileWriter, addresses_of
@@ -42,6 +43,16 @@ def test_the_cluster_file_follows_the_pods(
     with pytest.raises(KubernetesApiError):
         peers.refresh(2000)
     assert list(Cluster.load(file).nodes) == ["moved"]
+
+
+@pytest.mark.parametrize("store", [None, "ours-store"])
+def test_only_manifests_that_name_a_store_get_one(
+    api: KubernetesApi, answers: dict[str, Any], tmp_path: Path, store: str | None
+) -> None:
+    answers[SLICES] = slices(a="127.0.0.1")
+    ClusterFileWriter(api, "ours", "agents", tmp_path, store).refresh(0)
+    file = ClusterFile.load(tmp_path / "cluster.json")
+    assert (file.store, file.warnings) == (store and KubernetesConfig(store), ())
 
 
 def test_certificates_serve_one_purpose_each(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records)
         handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
         requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, None, requeued=True)
-        for name in ("_OPTIONAL_NODE_TIMEOUT", "CALL_TIMEOUT"):
+        for name in ("OPTIONAL_NODE_TIMEOUT", "CALL_TIMEOUT"):
             short.setattr(jobs, name, timedelta(seconds=0.2))
         short.setattr(deadlines, "SLOW_NODE", timedelta())
 
@@ -82,7 +82,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         # It answers, but too late for the first question.
         short.undo()
         probe = jobs.probe
-        short.setattr(jobs, "_OPTIONAL_NODE_TIMEOUT", timedelta(seconds=0.2))
+        short.setattr(jobs, "OPTIONAL_NODE_TIMEOUT", timedelta(seconds=0.2))
         short.setattr(jobs, "probe", lambda at: os.kill(agent.pid, signal.SIGCONT) or probe(at))
         with pytest.raises(ClusterJobRunsError):
             refuse_if_running("job", [], cluster)

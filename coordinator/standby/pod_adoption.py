@@ -1,0 +1,65 @@
+"""Enters the pods' jobs that have started without the Kubernetes store into it.
+
+An upgrade gives a node the store while its jobs run. Without their records there, a notice could not save
+them. A job whose tree 0 runs on this node is the newest incarnation, so no other node need be asked.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_store
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.trusted_paths import warn_once
+from cw_snapshot.errors import CwError
+
+_AGAIN = timedelta(seconds=5)
+
+
+def adopt_running_pods(settings: Settings, node: str) -> None:
+    """Enter this node's jobs, before the agent serves their standbys. If the store is away, a thread goes on
+    trying.
+    """
+
+    def keep_trying() -> None:
+        time.sleep(_AGAIN.total_seconds())
+        adopt_running_pods(settings, node)
+
+    try:
+        for folder, alone in (
+            (tree_store(settings.state_dir, 0), False),
+            (JobStore(settings.state_dir), True),
+        ):
+            for record in (view.record for view in folder.all_running()):
+                if record.standby and record.owner.startswith("kubernetes:"):
+                    _adopt(settings, node, folder, record, alone=alone)
+    except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
+        threading.Thread(target=keep_trying, name="pod adoption", daemon=True).start()
+
+
+def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, alone: bool) -> None:
+    from cw_snapshot.coordinator.standby.pod_hosts import PodHosts  # only a node with pods needs its client
+
+    try:
+        hosts, standby = PodHosts.read(settings, tree.id), f"{node}/{tree.standby}"
+        if hosts is None or hosts.standby == standby:
+            return
+        job = None if alone else ClusterJobStore(settings.state_dir).find(tree.id)
+        if job and job.incarnation == tree.incarnation:
+            shared = ClusterJobStore.of(settings)
+            with shared.lock(job.id):
+                if not folder.find(job.id).runs:  # its next incarnation may have a record by now
+                    return
+                shared.save(job)
+            hosts.replace(job.nodes, standby)
+        elif alone:
+            hosts.replace([node], standby)
+    except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
+        raise
+    except CwError as error:
+        warn_once(f"job {tree.id} was not entered into the cluster's store: {error}")

@@ -1,0 +1,93 @@
+"""The nodes that may run a pod's job, kept in the Kubernetes store so that any node knows them.
+
+A new pod proves nothing about the old one: `kubectl delete --force` frees its name while it runs. So each of
+these nodes must say that the job has ended there, or Kubernetes that the node is dead. Other silent nodes
+need no such proof; one of them must not hold up every job of the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApiError
+from cw_snapshot.coordinator.kubernetes.pods import OUT_OF_SERVICE, taints_of
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+
+_SHOWN = 8
+
+
+class PodNodeSilentError(CwError):
+    """Job {job} may still run on a node that does not answer, and Kubernetes does not say that it is dead.
+
+    Fix: bring the node or its agent back. Or make sure that it is powered off, and then type the command
+    above, or delete its Node. If it still runs the job, two would write to the same files.
+    """
+
+    code = "pod-node-silent"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class PodHosts:
+    """The document `pods/JOB.json` as it was read. It exists from before a job's pods start or are restored,
+    until they are known to have ended.
+    """
+
+    store: KubernetesStore
+    job: str
+    nodes: Sequence[str] = ()
+    standby: str = ""
+    """The standby of tree 0 that has written it, as NODE/PID-STARTTIME."""
+    version: str | None = None
+
+    @classmethod
+    def read(cls, settings: Settings, job: str) -> PodHosts | None:
+        """Read a job's hosts; None if the cluster's store is not in Kubernetes.
+
+        :raises ClusterStoreUnreachableError: the API server is away.
+        """
+        if not isinstance(store := open_store(settings), KubernetesStore):
+            return None
+        if (found := store.get(f"pods/{job}.json")) is None:
+            return cls(store, job)
+        nodes, standby = found.document.get("nodes", ()), found.document.get("standby", "")
+        return cls(store, job, [str(node) for node in nodes], str(standby), found.version)
+
+    def replace(self, nodes: Iterable[str], standby: str) -> None:
+        """Write the nodes that may run the job from now on; with none, delete the document.
+
+        :raises StoreConflictError: another standby has done so since this was read.
+        """
+        names = sorted(set(nodes))
+        document = {"nodes": names, "standby": standby} if names else None
+        self.store.put(f"pods/{self.job}.json", document, self.version)
+
+    def require_dead(self, silent: Iterable[str], own_node: str) -> None:
+        """Check that Kubernetes has given up each of these nodes.
+
+        :raises PodNodeSilentError: it has not.
+        """
+        doubts = (f"{node}: {doubt}" for node in silent if (doubt := self._doubt(node, own_node)))
+        if evidence := list(islice(doubts, _SHOWN)):
+            raise PodNodeSilentError(job=self.job, evidence=evidence)
+
+    def _doubt(self, node: str, own_node: str) -> str:
+        """Return why a silent node does not count as dead, or "" if it does."""
+        try:
+            if (taints := self._taints(node)) is None:
+                known = self._taints(own_node) is not None
+                return (
+                    "" if known else f"Kubernetes knows no {own_node} either; name agents after their Nodes"
+                )
+        except KubernetesApiError as error:
+            return error.message
+        command = f"kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+        return "" if OUT_OF_SERVICE in taints else f"if it is powered off, `{command}`"
+
+    def _taints(self, node: str) -> frozenset[str] | None:
+        return self.store.api.get(f"/api/v1/nodes/{node}", taints_of, cached=False)
