@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from tests.build import JOBS
-from tests.engine import Engine, eventually, losses
+from tests.engine import Engine, eventually, losses, steps
 from tests.lab.cluster import Cluster, by_step
 from tests.lab.conftest import Losses, MakeLab
 from tests.lab.runners import Runners
@@ -81,10 +81,10 @@ def start_rank(rank: int, port: int, *words: str | Path) -> subprocess.Popen[byt
     return subprocess.Popen([sys.executable, PROGRAM, *words], env=environment)
 
 
-def undisturbed(out: Path, steps: int) -> Losses:
+def undisturbed(out: Path, count: int) -> Losses:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    ranks = [start_rank(rank, port, "--out", out, "--steps", str(steps)) for rank in range(2)]
+    ranks = [start_rank(rank, port, "--out", out, "--steps", str(count)) for rank in range(2)]
     try:
         assert [rank.wait(120) for rank in ranks] == [0, 0]
     finally:
@@ -167,8 +167,11 @@ class Series:
     def finish(self, deaths: int) -> None:
         counted = f'recoveries_total{{job_id="train",policy="p",result="ok"}} {deaths}.0'
         eventually(counted, lambda: counted in self.runners.metrics(self.runners.leader()), 60, 0.2)
-        self.end.touch()
         out = self.cluster.out
+        # The files keep the steps that were rolled back, so the job must not end before any of those.
+        furthest = max(step for lines in losses(out).values() for step in steps(lines))
+        eventually("it has caught up", lambda: steps(losses(out)[0])[-1] > furthest, 600, 0.2)
+        self.end.touch()
         eventually("it ends", lambda: all("final" in lines[-1] for lines in losses(out).values()))
         result = by_step(out)
         assert result == undisturbed(out.with_name("undisturbed"), len(result[0]) - 1)
@@ -178,6 +181,8 @@ class Series:
     def keep_logs(self) -> Path:
         kept = Path(tempfile.mkdtemp(prefix="node-deaths-"))
         (kept / "events.json").write_text(json.dumps(self.runners.events, indent=1))
+        with suppress(OSError):
+            shutil.copytree(self.cluster.out, kept / "out")
         for name, folder in (("lab", self.lab.folder), ("runners", self.runners.folder)):
             for path in folder.rglob("*"):
                 if path.suffix in (".log", ".json", ".jsonl", ".prom"):
