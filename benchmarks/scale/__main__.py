@@ -24,6 +24,7 @@ PARTS: tuple[str, ...] = (
     "maintenance",
     "watching",
     "gpu_pause",
+    "cluster_store",
 )
 """The modules of this folder that have a function `measure(quick)`, which returns costs and rows."""
 
