@@ -85,14 +85,15 @@ def _on_recovery_signal(number: int, _: FrameType | None) -> None:
 
 def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
     """Return the signals with which a recovery ends the command of a take or migration, each with the seconds
-    to wait for that afterwards. Commands of earlier releases, which know only SIGTERM, are killed sooner.
+    to wait for that afterwards. A stopped command is killed sooner, and so is one of an earlier release,
+    which knows only SIGTERM.
 
     :param patience: the seconds for an orderly abort.
     """
     steps: list[tuple[int, float]] = [(signal.SIGTERM, patience)]
     with suppress(OSError), Path(f"/proc/{pid}/status").open("rb") as status:
-        caught = next((int(line.split()[1], 16) for line in status if line.startswith(b"SigCgt:")), 0)
-        if caught >> (_RECOVERY_SIGNAL - 1) & 1:
+        fields = dict(line.split()[:2] for line in status if line.startswith((b"State:", b"SigCgt:")))
+        if int(fields.get(b"SigCgt:", b"0"), 16) >> (_RECOVERY_SIGNAL - 1) & 1 and fields[b"State:"] != b"T":
             steps = [(_RECOVERY_SIGNAL, seconds) for seconds in (patience, *_RECOVERY_PAUSES)]
     return [*steps, (signal.SIGKILL, _KILLED_SECONDS)]
 

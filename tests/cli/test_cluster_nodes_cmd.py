@@ -10,6 +10,7 @@ import pytest
 
 from cw_snapshot.coordinator.cluster_file import SCHEMA, STORE_SCHEMA
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.diagnostics.settings_checks import check_membership
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, after_placement, spare_key
@@ -78,6 +79,9 @@ def test_all_machines_choose_from_the_published_spares(run: Run, tmp_path: Path,
     after_placement(two, ["a"])
     assert spare_for(two) == "c"
     assert "it adds d; it has the spares d, not c" in run("cluster", "nodes", *on(two)).err
+    assert [("it adds d" in one.what) for one in check_membership(two)] == [True] and not check_membership(
+        one
+    )
     assert run("cluster", "publish", "--json", *on(two)).json["changes"][0] == "adds d"
     assert spare_for(two) == "d" and not Membership.of(two).listing().problems
     with pytest.raises(NoSparesError):

@@ -166,6 +166,10 @@ class AutoMigration:
         if ended.error == "busy":  # a take is under way; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
             return self._wait_for_lock()
+        if ended.error == "no-spare":  # another command was faster to the spare; the job was not touched
+            supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
+            supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
+            return Blocker(ended.error, ended.message_with_fix)
         supervisor.reset_log_topics("move", _REASON)
         result = "failed" if ended.code else "restarted" if ended.document.get("restarted") else "moved"
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)

@@ -70,6 +70,16 @@ def test_a_spare_that_the_scheduler_refuses(tmp_path: Path, refusal: str) -> Non
     assert ward.job.nodes == ["a", "d"]
 
 
+def test_a_spare_that_another_command_got_first_costs_no_migration(tmp_path: Path) -> None:
+    ward = Ward(tmp_path, "migrate: {on: [nic], per_hour: 1}, spares: [c, d]")
+    ward.sick, ward.result = {"b"}, "no-spare"
+    ward.wait()
+    assert "--if-idle" in ward.commands[0][1]
+    ward.result = "ok"
+    ward.wait(times=2)
+    assert ward.job.nodes == ["a", "d"]
+
+
 def examined(folder: Path, fields: str, **keys: Any) -> Ward:
     """With the real scheduler of a cluster of a, b, c and d."""
     files = dict.fromkeys(("authority", "certificate", "key"), "none")
