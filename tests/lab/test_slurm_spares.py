@@ -90,6 +90,15 @@ def test_a_batch_job_outlasts_a_restart_and_a_death(cluster, slurm, undisturbed)
     assert slurm.facts(job)["Restarts"] == "0"
 
 
+def test_a_plain_migration_stays_in_the_allocation(cluster, slurm):
+    job = train(cluster, slurm, "n[1-2,4]")
+    report = cluster.engine.ok("migrate", "train", "--from", "n2", "--max-pause", "60s", "--json").json
+    assert (report["trees"][0]["to"], slurm.facts(job)["NodeList"]) == ("n4", "n[1-2,4]")
+    slurm.run("scancel", str(job))
+    with suppress(AssertionError):
+        eventually("every process has ended", lambda: not slurm.processes(job))
+
+
 def test_before_slurm_notices_and_off_the_batch_host(cluster, slurm):
     engine, job = cluster.engine, train(cluster, slurm, "n[1-2]")
     other = sleeper(slurm, "--nodelist=n[3-4]", "--exclusive")
