@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import time
+from dataclasses import asdict, replace
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,11 +13,15 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.cli.base.tables import print_table, size_text
+from cw_snapshot.cli.base.tables import print_table, printable, size_text
 from cw_snapshot.cli.goodput_cmd import EXAMPLE_NAMES, explain_goodput
 from cw_snapshot.errors import ExitCode, UsageError
 
+_TIMEOUT = timedelta(seconds=30)
+"""How long to wait for the cluster's store, and then for the nodes."""
+
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.inspect.outages import OutageReport
     from cw_snapshot.coordinator.policy.explain.explanation import PolicyExplanation
     from cw_snapshot.coordinator.policy.explain.own_checkpoints import CheckpointComparison
 
@@ -47,6 +53,8 @@ def explain_command(
     """Show each running job's policy, its next ten runs, the interval that `optimal` chose and why, and which
     snapshots retention would keep or delete now.
 
+    A job that is down comes first, with what it waits for and the command that helps.
+
     With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
 
     Changes nothing and needs no runner.
@@ -64,11 +72,13 @@ def explain_command(
 
 
 def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
+    from cw_snapshot.coordinator.inspect.overview import read_overview
     from cw_snapshot.coordinator.policy.config import parser
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.explain import explanation
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.jobs import discovery, state
+    from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
     from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
     from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
@@ -77,28 +87,55 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     context.store()
     document = parser.read_policy(file)
     settings = settings_of(document, context.settings)
+    cluster = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None
+    down = [outage for outage in cluster.outages if only in (None, outage.job)] if cluster else []
+    if down and not context.json:  # at once: what follows waits for the dead nodes, and needs the store
+        _print_outages(down)
     now = clocks.Instant.now()
     jobs = [
         job
         for job in discovery.running_jobs(settings, now, note, AllocationEndTimes())
         if only in (None, job.id)
     ]
-    if only is not None and not jobs:
+    if only is not None and not (jobs or down):
         raise UsageError(what=f"no job {only} runs here")
     repository = replace(context, settings=settings).repository()
-    known = state.StateStore(settings.state_dir, boot_id())
-    charts = HealingStateStore(settings.state_dir, boot_id())
-    found = explanation.explain(
-        document, jobs, lambda job: known.load(job, now, runs=True), repository, now, charts
-    )
+    documents, on_nodes = cluster_documents(settings), {j.id for j in jobs if j.hosts and not j.namespace}
+
+    def state_of(job: str) -> state.PolicyJobState:
+        place = documents if job in on_nodes else settings.state_dir
+        return state.StateStore(place, boot_id()).load(job, now, runs=True)
+
+    charts = HealingStateStore(documents, boot_id())
+    found = explanation.explain(document, jobs, state_of, repository, now, charts)
+    for one in found:
+        if any(outage.job == one.job for outage in down):
+            one.runs = []
     if picture is not None:
         _plot(picture, found)
-    works = runner_is_active(settings.state_dir)
+    works = cluster.runner if cluster else runner_is_active(settings.state_dir)
     context.answer(
-        "policy-explain", {"jobs": [e.to_json() for e in found], "runner": works}, lambda: _print(found)
+        "policy-explain",
+        {"jobs": [e.to_json() for e in found], "down": [asdict(one) for one in down], "runner": works},
+        lambda: _print(found) if found or not down else None,
     )
     if not works:
         note("no runner is active here: to take snapshots, start `cw-snapshot policy run FILE`")
+
+
+def _print_outages(down: list[OutageReport]) -> None:
+    for outage in down:
+        since = (
+            time.strftime(" since %Y-%m-%d %H:%M:%S UTC", time.gmtime(outage.since)) if outage.since else ""
+        )
+        lines = [
+            f"{outage.job} is DOWN{since}: {outage.cause}",
+            f"  {'the policy' if outage.by_policy else 'it'} waits for {outage.waits_for}",
+            *(f"  {line}" for line in outage.why.splitlines()),
+            outage.command and f"  {outage.condition or 'Type'}:",
+            outage.command and f"    {outage.command}",
+        ]
+        click.echo("\n".join(printable(line) for line in lines if line) + "\n")
 
 
 def _print(found: list[PolicyExplanation]) -> None:

@@ -10,9 +10,9 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text, truncate
+from cw_snapshot.coordinator.inspect.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.records.operation_records import DIED, ELSEWHERE, RUNNING
 from cw_snapshot.coordinator.records.operations.lookup import summaries
-from cw_snapshot.coordinator.records.operations.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.records.requester import format_requester
 
 _RECENT = 10

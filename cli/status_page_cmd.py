@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import click
@@ -23,8 +24,11 @@ def status_page_command(
 ) -> None:
     """Write the status page of all jobs: cw-snapshot-report.html.
 
-    It shows which jobs are at risk, what a failure now would cost, running operations, and each job's
-    snapshots and failures. The page and stderr name whatever could not be read; the exit status is still 0.
+    It shows first which jobs are down, what they wait for and the command that helps; then nodes, spares and
+    the cluster's store; then which jobs are at risk, what a failure now would cost, running operations, and
+    each job's snapshots and failures.
+
+    The page and stderr name whatever could not be read; the exit status is still 0.
     `policy run --page` serves the same page.
     """
     write_status_page(context, output, timeout, force=force)
@@ -73,6 +77,7 @@ def write_status_page(
     at_risk = [rated.job.id for rated in found.jobs if rated.level is RiskLevel.RISK]
     context.emit(
         "report-html",
-        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread},
+        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread}
+        | {"down": [asdict(outage) for outage in found.outages]},
         lambda: click.echo(f"{target}  [{size_text(size)}, for root alone]"),
     )

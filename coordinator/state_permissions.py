@@ -18,7 +18,8 @@ _KNOWN_ENTRIES = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
     | {"spares"}
-    | {"operations-index.json", "uses-cluster-store", "last-read", "fences.json"}
+    | {"operations-index.json", "operations-unpublished"}
+    | {"uses-cluster-store", "last-read", "fences.json"}
 )
 _PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 _OPEN = stat.S_IRWXG | stat.S_IRWXO

@@ -1,12 +1,13 @@
-"""Render the status page: one self-contained HTML document that shows the jobs at risk first. No I/O."""
+"""Render the status page: one HTML document that begins with what is down or at risk. No I/O."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 
 from cw_snapshot.cli.base.tables import size_text, truncate
+from cw_snapshot.cli.status_page import cluster_sections
 from cw_snapshot.cli.status_page.markup import CSP, SCRIPT, STYLE, Html, tag
+from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
 from cw_snapshot.coordinator.inspect.overview import StatusOverview
 from cw_snapshot.coordinator.inspect.remote_status import RECENT
 from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
@@ -19,8 +20,6 @@ _TITLES = {
 }
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
-_LONGEST = 1500
-"""Commands and messages are truncated to this many characters."""
 _PROBLEMS = 3
 """How many problems the status page lists directly; the reader must click to see the rest."""
 
@@ -38,7 +37,7 @@ def render(found: StatusOverview) -> bytes:
     )
     header = tag(
         "header",
-        tag("p.dim", tag("b", "cw-snapshot"), f" on {found.host} · {_utc(found.at)} UTC"),
+        tag("p.dim", tag("b", "cw-snapshot"), f" on {found.host} · {utc_text(found.at)} UTC"),
         tag(f"h1.{level.name.lower()}", headline),
         tag(
             "p.dim",
@@ -53,22 +52,17 @@ def render(found: StatusOverview) -> bytes:
         "committed and not marked as bad; only a drill proves that it restores. Losses leave out the time to "
         "queue and restore.",
     )
-    main = tag("main", *_problems(found), _totals(found), *_jobs(found))
+    main = tag(
+        "main",
+        *cluster_sections.outages(found),
+        *cluster_sections.cluster(found),
+        *_problems(found),
+        *cluster_sections.recoveries(found),
+        _totals(found),
+        *_jobs(found),
+    )
     page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
     return f"<!doctype html>\n{page}\n".encode()
-
-
-def _span(seconds: float) -> str:
-    whole = max(0, int(seconds))
-    for size, unit, part, small in ((86400, "d", 3600, "h"), (3600, "h", 60, "min")):
-        if whole >= size:
-            rest = whole % size // part
-            return f"{whole // size} {unit}" + (f" {rest} {small}" if rest else "")
-    return f"{whole // 60} min" if whole >= 60 else f"{whole} s"
-
-
-def _utc(at: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
 
 
 def _pause(seconds: float | None) -> str:
@@ -79,10 +73,6 @@ def _size(count: int | None) -> str:
     return "-" if count is None else size_text(count)
 
 
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def _cost(node_seconds: float) -> str:
     hours = node_seconds / 3600
     return f"{hours:,.1f} node-hours" if hours >= 1 else f"{hours * 60:.1f} node-minutes"
@@ -90,25 +80,26 @@ def _cost(node_seconds: float) -> str:
 
 def _headline(found: StatusOverview) -> tuple[RiskLevel, str]:
     levels = [rated.level for rated in found.jobs]
+    if down := found.outages:
+        return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
+    if found.store and not found.store.usable:
+        return RiskLevel.RISK, "The cluster's store is away"
+    if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
+        return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
     if found.unread and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, "Some facts are missing"
     worst = min(levels, default=RiskLevel.OVER)
     if worst is RiskLevel.OVER:
         return worst, "No job runs here"
-    return worst, f"{_count(levels.count(worst), 'job')} {_TITLES[worst].lower()}"
+    return worst, f"{count_text(levels.count(worst), 'job')} {_TITLES[worst].lower()}"
 
 
 def _problems(found: StatusOverview) -> Iterator[Html]:
-    if lines := [tag("p", truncate(line, _LONGEST)) for line in found.unread]:
-        rest = lines[_PROBLEMS:]
-        more = tag("details", tag("summary", f"{len(rest)} more"), *rest) if rest else ""
-        yield tag("section.notice.watch", tag("h2", "Could not read"), *lines[:_PROBLEMS], more, id="unread")
+    if lines := [tag("p", truncate(line, LONGEST)) for line in found.unread]:
+        shown = cluster_sections.first_few(lines, _PROBLEMS)
+        yield tag("section.notice.watch", tag("h2", "Could not read"), *shown, id="unread")
     if found.prune_failure:
-        yield tag("section.notice.watch", tag("h2", "Pruning fails"), truncate(found.prune_failure, _LONGEST))
-
-
-def _figure(label: str, value: str, remark: str) -> Html:
-    return tag("span.figure", tag("small.label", label), tag("b", value), tag("small", remark))
+        yield tag("section.notice.watch", tag("h2", "Pruning fails"), truncate(found.prune_failure, LONGEST))
 
 
 def _totals(found: StatusOverview) -> Html:
@@ -116,14 +107,16 @@ def _totals(found: StatusOverview) -> Html:
     unknown = sum(rated.loss is None for rated in live)
     cost = "unknown" if live and unknown == len(live) else _cost(sum(v.node_seconds for v in live))
     ended = [op for v in found.jobs for op in v.job.operations if not op.runs and found.at - op.at < 86400]
-    remark = f"leaves out {_count(unknown, 'job')} with an unknown loss" if unknown else "if it hit every job"
+    remark = (
+        f"leaves out {count_text(unknown, 'job')} with an unknown loss" if unknown else "if it hit every job"
+    )
     return tag(
         "section.totals",
-        _figure("A failure now would cost", cost, remark),
-        _figure(
+        figure("A failure now would cost", cost, remark),
+        figure(
             "Protected", f"{sum(v.level is RiskLevel.SAFE for v in live):,} of {len(live):,}", "running jobs"
         ),
-        _figure(
+        figure(
             "Failed in 24 h", f"{sum(op.failed for op in ended):,} of {len(ended):,}", "recorded operations"
         ),
     )
@@ -134,7 +127,11 @@ def _running(found: StatusOverview) -> Iterator[Html]:
         tag(
             "p.operation",
             tag("span", tag("b", rated.job.id), f" {op.kind} · {op.text or 'starting'}", tag("small", op.id)),
-            tag("span.dim", f"begun {_span(found.at - op.at)} ago", " elsewhere" * (op.outcome != "running")),
+            tag(
+                "span.dim",
+                f"begun {span_text(found.at - op.at)} ago",
+                " elsewhere" * (op.outcome != "running"),
+            ),
             tag(
                 "label.dim",
                 tag("progress", value=op.done, max=op.seen),
@@ -169,7 +166,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     keys = {
         "good": "snapshot (taller: longer pause)",
         "bad": "failure",
-        "move": "migration or restore",
+        "move": "migration, restore or recovery",
         "gap": "unsaved work",
     }
     hint = "Filter by job, label, node or message"
@@ -178,7 +175,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
         tag("input", id="filter", type="search", placeholder=hint, aria_label=hint, hidden=""),
         tag("p.legend", *(tag("small", tag(f"i.{kind}"), text) for kind, text in keys.items())),
     )
-    axis = tag("small.axis", tag("span", f"{_span(window)} ago"), tag("span", "now"))
+    axis = tag("small.axis", tag("span", f"{span_text(window)} ago"), tag("span", "now"))
     heads = tag("div.heads", *(tag("small", t) for t in ("Job", "Would lose", "Newest good snapshot")), axis)
     for level, title in _TITLES.items():
         if rows := [_job(rated, found.at, window) for rated in found.jobs if rated.level is level]:
@@ -191,19 +188,19 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
 
 def _job(rated: Risk, now: float, window: int) -> Html:
     job, newest, events = rated.job, rated.job.newest, _events(rated.job)
-    nodes = _count(len(job.nodes), "node") if job.nodes else ""
+    nodes = count_text(len(job.nodes), "node") if job.nodes else ""
     about = " · ".join(filter(None, (job.state, nodes, job.stats.policy and f"policy {job.stats.policy}")))
     loss, age = ("unknown" if job.may_run else "-", ""), ("unknown" if job.snapshots is None else "none", "")
     if rated.loss is not None:
-        loss = _span(rated.loss), _cost(rated.node_seconds) if len(job.nodes) > 1 else ""
+        loss = span_text(rated.loss), _cost(rated.node_seconds) if len(job.nodes) > 1 else ""
     if newest is not None:
         pause = "" if newest.pause is None else f" · {_pause(newest.pause)} pause"
-        age = f"{_span(now - newest.at)} ago", _size(newest.seen) + pause
+        age = f"{span_text(now - newest.at)} ago", _size(newest.seen) + pause
     summary = tag(
         "summary",
         tag("span.name", tag("b", job.id), tag("small", about), tag("span.why", "; ".join(rated.reasons))),
-        _figure("Would lose", *loss),
-        _figure("Newest good snapshot", *age),
+        figure("Would lose", *loss),
+        figure("Newest good snapshot", *age),
         _timeline(events, rated.loss, now, window),
     )
     more = tag("div.more", tag("dl", *_facts(job, now)), _history(events) if events else "")
@@ -228,7 +225,7 @@ def _timeline(events: Sequence[TimelineEvent], loss: float | None, now: float, w
             marks.append(tag("rect.good", x=at, y=36 - height, width=3, height=height))
         else:
             marks.append(tag("circle.bad" if event.failed else "circle.move", cx=at, cy=5, r=4))
-    label = f"{_count(len(shown), 'event')} in {_span(window)}, {sum(e.failed for e in shown)} failed"
+    label = f"{count_text(len(shown), 'event')} in {span_text(window)}, {sum(e.failed for e in shown)} failed"
     return tag("svg", *marks, role="img", aria_label=label)
 
 
@@ -240,21 +237,21 @@ def _facts(job: JobOverview, now: float) -> Iterator[Html]:
         "Command": job.command,
         "Labels": job.labels,
         "Nodes": ", ".join(job.nodes),
-        "Started": f"{_utc(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
-        "Verified": f"{_span(now - stats.verified_at)} ago" if stats.verified_at else "",
-        "Drilled": f"{_span(now - stats.drilled_at)} ago" if stats.drilled_at else "",
+        "Started": f"{utc_text(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
+        "Verified": f"{span_text(now - stats.verified_at)} ago" if stats.verified_at else "",
+        "Drilled": f"{span_text(now - stats.drilled_at)} ago" if stats.drilled_at else "",
     }
     for name, value in facts.items():
         if value:
-            yield from (tag("dt", name), tag("dd", truncate(value, _LONGEST)))
+            yield from (tag("dt", name), tag("dd", truncate(value, LONGEST)))
 
 
 def _history(events: Sequence[TimelineEvent]) -> Html:
     rows = [tag("tr", *(tag("th", t) for t in ("Time (UTC)", "Pause", "Memory", "Written", "Event")))]
     for event in events:
         what = tag("b.failed", f"{event.kind}: {event.outcome}") if event.failed else event.kind
-        text = tag("p", truncate(event.text, _LONGEST)) if event.text else ""
-        cells = (_utc(event.at)[5:], _pause(event.pause), _size(event.seen), _size(event.stored))
+        text = tag("p", truncate(event.text, LONGEST)) if event.text else ""
+        cells = (utc_text(event.at)[5:], _pause(event.pause), _size(event.seen), _size(event.stored))
         last = tag("td", what, " ", tag("code", event.id), text)
         rows.append(tag("tr", *(tag("td", cell) for cell in cells), last))
     return tag("table", *rows)

@@ -320,7 +320,8 @@ def _failure_reason(details: str) -> str:
     """Return the short reason why a gRPC call got no answer, without the addresses and nested prefixes that
     gRPC puts around it.
     """
-    return details.rpartition("remote host: ")[2] or "no reason is given"
+    reason = details.rpartition("remote host: ")[2]
+    return re.sub(r"(getsockopt\(SO_ERROR\)|connect): ", "", reason) or "no reason is given"
 
 
 async def _channel(

@@ -1,4 +1,4 @@
-"""Asking the repository and the nodes about many jobs, within a time limit. Changes nothing."""
+"""Asking the repository about many jobs, and asking anything within a time limit. Changes nothing."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ import multiprocessing
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
 from cw_snapshot.coordinator.inspect.risk import TimelineEvent
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -29,7 +28,7 @@ _REQUESTS, _FEWEST = 4000, 3
 """The number of requests to the store that the status page aims to stay near, by reading fewer snapshots of
 each job if there are many jobs; and the fewest that it reads of each.
 """
-_JOBS_AT_ONCE = 16
+JOBS_AT_ONCE = 16
 
 T = TypeVar("T")
 
@@ -115,7 +114,7 @@ def recent_snapshots(
         ]
         return job, events, list(damaged.values())
 
-    with ThreadPoolExecutor(_JOBS_AT_ONCE) as pool:
+    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
         yield from pool.map(read, refs)
 
 
@@ -129,37 +128,3 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
     if pages:
         event.seen, event.stored = int(pages.get("seen_bytes", 0)), int(pages.get("stored_bytes", 0))
     return event
-
-
-def job_states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield each job's id, its state, and the errors of its nodes. Unlike `cw-snapshot ps`, this only reads:
-    it does not commit or abort an interrupted migration that it finds.
-    """
-    from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
-    from cw_snapshot.coordinator.cluster.jobs import tree_states
-    from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
-
-    if settings.cluster is None:
-        raise NoClusterError()
-    cluster = Cluster.load(settings.cluster)
-
-    def ask(job: ClusterJob) -> tuple[str, str, list[str]]:
-        try:
-            answers = list(tree_states(job, cluster).values())
-        except CwError as error:
-            answers = [error]
-        except Exception as error:  # a damaged record may have any shape
-            return job.id, "unknown", [f"job {job.id}: {describe_error(error)}"]
-        if errors := [answer.message for answer in answers if isinstance(answer, CwError)]:
-            return job.id, "unknown", errors
-        trees = [answer for answer in answers if not isinstance(answer, CwError)]
-        found = {tree.state for tree in trees}
-        if JobFacts.RUNNING in found:
-            return job.id, "running" if len(found) == 1 else "partial", []
-        if found != {JobFacts.ENDED}:
-            return job.id, "lost", []
-        return job.id, "failed" if any(t.exit_code and not t.signal for t in trees) else "ended", []
-
-    with ThreadPoolExecutor(_JOBS_AT_ONCE) as pool:
-        for asked in as_completed([pool.submit(ask, job) for job in jobs]):
-            yield asked.result()

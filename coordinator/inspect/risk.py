@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
@@ -64,7 +65,7 @@ class JobOverview:
 
     id: str
     state: str = "not started here"
-    """`running`, `moving`, `unknown`, `partial`, `lost`, `failed`, `ended` or `not started here`."""
+    """`running`, `moving`, `unknown`, `down`, `partial`, `lost`, `failed`, `ended` or `not started here`."""
     started: float | None = None
     incarnation: int = 0
     restored_from: str = ""
@@ -79,6 +80,15 @@ class JobOverview:
     """The job's snapshots in the order of their takes; None if the repository could not be read."""
     operations: list[TimelineEvent] = field(default_factory=list)
     """The job's operations, oldest first."""
+    should_run: bool = False
+    """Whether it is a job on nodes that was neither stopped nor seen to end."""
+    lost_trees: list[str] = field(default_factory=list)
+    """The nodes that answer, and whose tree has vanished."""
+    lease: float = 0
+    last_renewal: float | None = None
+    """When the witnesses last heard from a tree that is lost."""
+    outage: Outage | None = None
+    """What a policy runner has saved about the job's loss of nodes."""
 
     @property
     def may_run(self) -> bool:
@@ -115,7 +125,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     if not job.may_run:
         return _risk_of_ended_job(job, now)
     risks, doubts, loss = list[str](), list[str](), None
-    saved = _saved_at(job)
+    saved = saved_at(job)
     if job.state == "unknown":
         risks.append("can't tell whether it runs")
     for finding in job.findings:
@@ -153,7 +163,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     )
 
 
-def _saved_at(job: JobOverview) -> float | None:
+def saved_at(job: JobOverview) -> float | None:
     """Return the time up to which a snapshot holds the current incarnation's work, or None if none does.
     Snapshots of earlier jobs with the same id don't count.
     """
@@ -180,6 +190,8 @@ def _next_snapshot_deadline(stats: JobStats, started: float, saved: float | None
 
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
     newest = job.newest
+    if job.state == "down":
+        return Risk(job, RiskLevel.RISK, ["it is down"])
     if job.state == "partial":
         return Risk(job, RiskLevel.RISK, ["it runs on only some of its nodes"])
     went_on = newest is not None and newest.incarnation > job.incarnation

@@ -7,6 +7,8 @@ import time
 import pytest
 
 from cw_snapshot.cli.status_page.page import render
+from cw_snapshot.coordinator.cluster_store.interface import StoreHealth
+from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.inspect.overview import StatusOverview
 from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
@@ -31,7 +33,7 @@ def browser(tmp_path_factory):
         yield made
 
 
-def page(folder, text, jobs=4, age=0):
+def page(folder, text, jobs=4, age=0, down=7):
     """A page with every kind of element, and `text` in every field."""
     now, verdicts = time.time() - age, []
     for n in range(jobs):
@@ -42,15 +44,22 @@ def page(folder, text, jobs=4, age=0):
         job.operations = [
             TimelineEvent(text, text, now - 99, outcome, seen=9, text=text) for outcome in outcomes
         ]
+        job.operations.append(TimelineEvent(text, "recover", now - 50, text=text))
         verdicts.append(Risk(job, RiskLevel(n % 4), [text], 500))
     path = folder / "page.html"
-    path.write_bytes(render(StatusOverview(text, text, now, True, verdicts, [text] * 5, text)))
+    outages = [
+        OutageReport(verdicts[0].job.id, [text], text, now - 99, 9, text, text, text, text, by_policy=n % 2)
+        for n in range(down)
+    ]
+    nodes = [NodeOverview(text, one, [text], True, True, why) for one in NodeCondition for why in ("", text)]
+    cluster = outages, nodes, StoreHealth(not down, text, (text,)), [text]
+    path.write_bytes(render(StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster)))
     return path.as_uri()
 
 
 def test_what_users_typed_stays_text(browser, tmp_path):
     shape = "[e.tagName, e.getAttributeNames()]"
-    browser.open(page(tmp_path, "harmless"))
+    browser.open(page(tmp_path, "harmless" + " word" * HOSTILE.count(" ")))
     expected = browser.each("*", shape)
     browser.open(page(tmp_path, HOSTILE + "\u202e\0\udcff"))
     assert browser.each("*", shape) == expected
@@ -89,7 +98,7 @@ def test_long_words_fit_small_screens(browser, tmp_path, width):
 
 
 def test_finding_one_job_in_a_thousand(browser, tmp_path):
-    browser.open(page(tmp_path, "llama", jobs=1000))
+    browser.open(page(tmp_path, "llama", jobs=1000, down=0))
     assert browser.each("h1") == ["250 jobs at risk"]
     browser.each("#filter", "e.focus()")
     browser.call("Input.insertText", text="LLAMA-998.")

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.caller_context import ordinary_uid
 from cw_snapshot.coordinator.cluster_store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
@@ -23,7 +24,6 @@ from cw_snapshot.coordinator.cluster_store.interface import (
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.records.cluster_jobs.directory import DirectoryJobDocuments
 from cw_snapshot.coordinator.records.cluster_jobs.documents import JobDocuments
-from cw_snapshot.coordinator.records.index.entries import JobIndex
 from cw_snapshot.coordinator.records.jobs.local import (
     InvalidNameError,
     JobNotFoundError,
@@ -32,10 +32,13 @@ from cw_snapshot.coordinator.records.jobs.local import (
     read_records,
 )
 from cw_snapshot.coordinator.state import BusyError, parse_record, parse_typed
+from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.settings import Settings
+
+_NAMED_JOBS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +149,26 @@ def _checked(job: str) -> str:
     return check_name("job id", job)
 
 
+def unimported_warning(state_dir: Path) -> str:
+    """Return a warning if a machine that uses a shared store has own records of jobs that may run, or ""."""
+    own = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
+    # An agent imports those of its pods by itself.
+    jobs = sorted(job.id for job in own if not job.owner.startswith("kubernetes:"))
+    named = ", ".join(jobs[:_NAMED_JOBS]) + ", …" * (len(jobs) > _NAMED_JOBS)
+    return named and (
+        f"{state_dir} has records of jobs that may run ({named}), but only those in the cluster's store "
+        "count. `cw-snapshot cluster import` moves them there"
+    )
+
+
+def _open_and_warn(settings: Settings) -> ClusterStore:
+    store = open_store(settings)
+    with suppress(CwError, OSError):
+        if store.shared and ordinary_uid() is None and (warning := unimported_warning(settings.state_dir)):
+            warn_once(warning)
+    return store
+
+
 class ClusterJobStore:
     """The records of the jobs on several nodes.
 
@@ -159,12 +182,11 @@ class ClusterJobStore:
     def __init__(self, state_dir: Path, opener: Callable[[], ClusterStore] | None = None) -> None:
         self._state_dir, self._opener = state_dir, opener
         self._opened: JobDocuments = DirectoryJobDocuments(state_dir)
-        self.index = JobIndex(state_dir, "cluster-jobs")
 
     @staticmethod
     def of(settings: Settings) -> ClusterJobStore:
         """Return the records in the store that the cluster file names, or else in the state directory."""
-        return ClusterJobStore(settings.state_dir, partial(open_store, settings))
+        return ClusterJobStore(settings.state_dir, partial(_open_and_warn, settings))
 
     @property
     def _documents(self) -> JobDocuments:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from cw_snapshot.coordinator.recovery.wording import redone_text
+
 
 def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Return these summaries without the restores of the recoveries among them. A recovery shows the phase
@@ -25,11 +27,11 @@ def recovery_text(operation: Mapping[str, Any]) -> str:
         return "nothing was lost"
     parts = [", ".join(f"{source} -> {target}" for source, target in operation["moves"].items())]
     if (outage := recovery["outage_seconds"]) is not None:
-        parts.append(
-            f"down for {'' if recovery['death_timed_by'] != 'command' else 'at least '}{_span(outage)}"
-        )
+        # Only witnesses see a death itself. The survivors may write to their logs long after it.
+        least = "" if recovery["death_timed_by"] == "lease" else "at least "
+        parts.append(f"down for {least}{_span(outage)}")
     if (redone := recovery["redone_seconds"]) is not None:
-        parts.append(f"{_span(redone)} of work lost")
+        parts.append(f"{redone_text(redone, recovery['redone_steps'])} of work lost")
     return "; ".join(filter(None, [*parts, f"from {operation['snapshot']}"]))
 
 

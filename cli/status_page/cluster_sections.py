@@ -1,0 +1,149 @@
+"""The top of the status page: what is down, then nodes, spares and the store, then recent recoveries."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+from cw_snapshot.cli.base.tables import truncate
+from cw_snapshot.cli.status_page.markup import Html, tag
+from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
+from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, OutageReport
+from cw_snapshot.coordinator.inspect.overview import StatusOverview
+from cw_snapshot.coordinator.inspect.risk import JobOverview
+
+_AT_ONCE = 5
+"""How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
+_DAY = 86400
+
+
+def first_few(rows: Sequence[Html], count: int = _AT_ONCE) -> list[Html]:
+    """Return the first rows, and the others folded."""
+    rest = rows[count:]
+    return [*rows[:count], *([tag("details", tag("summary", f"{len(rest)} more"), *rest)] if rest else [])]
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_AT_ONCE]) + (f" and {len(names) - _AT_ONCE:,} more" * (len(names) > _AT_ONCE))
+
+
+def outages(found: StatusOverview) -> Iterator[Html]:
+    jobs = {rated.job.id: rated.job for rated in found.jobs}
+    cards = [_outage(outage, jobs[outage.job], found.at) for outage in found.outages]
+    if found.store and not found.store.usable:
+        text = "The cluster's store is away. Running jobs go on, and so do their takes."
+        title = tag("h2", "No job can start, migrate or recover")
+        cards.insert(0, tag("div.outage.risk", title, tag("p", text), *_command("", "cw-snapshot doctor")))
+    if cards:
+        yield tag("section", *first_few(cards), id="down")
+
+
+def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
+    since = "unknown", "no runner or lease has timed it"
+    if outage.since is not None:
+        since = span_text(now - outage.since), f"since {utc_text(outage.since)} UTC"
+    redo = "unknown", "its snapshots could not be read"
+    if job.newest:
+        age = span_text(now - job.newest.at)
+        redo = f"up to {age}", f"its newest snapshot is {age} old"
+        redo = redo if outage.redo is None else (span_text(outage.redo), redo[1])
+    elif job.snapshots is not None:
+        redo = "all", "the repository has no good snapshot"
+    why = truncate(outage.why, LONGEST)
+    waits = "The policy waits for" if outage.by_policy else "It waits for"
+    return tag(
+        "div.outage.risk",
+        tag("h2", tag("b", outage.job), f" is down: {outage.cause}"),
+        tag(
+            "div.facts",
+            figure("Down for", *since),
+            figure(waits, outage.waits_for, "" if outage.by_policy else why),
+            figure("Work to redo", *redo),
+        ),
+        *_command(outage.condition, outage.command),
+        tag("details", tag("summary", "What the policy says"), tag("p", why))
+        if why and outage.by_policy
+        else "",
+    )
+
+
+def _command(condition: str, command: str) -> Iterator[Html]:
+    if command:
+        yield tag("p.condition", f"{condition or 'Type'}:")
+        yield tag("pre", *(tag("span", word) if word != " " else word for word in re.split("( )", command)))
+
+
+def cluster(found: StatusOverview) -> Iterator[Html]:
+    if not (found.nodes or found.store):
+        return
+    troubled = sorted((n for n in found.nodes if not n.answers or n.drained), key=lambda n: not n.is_gone)
+    store = found.store
+    warnings = [*found.warnings, *((*store.failures, *store.warnings) if store else ())]
+    rows = [
+        *(tag("p.watch", truncate(text, LONGEST)) for text in warnings),
+        *first_few([_node(node) for node in troubled]),
+    ]
+    if others := [_node(node) for node in found.nodes if node.answers and not node.drained]:
+        title = count_text(len(others), "other node" if troubled else "node")
+        rows.append(tag("details", tag("summary", title), *others))
+    figures = tag("div.facts", _nodes_figure(found.nodes), _spares_figure(found.nodes), _store_figure(found))
+    yield tag("section", tag("h2", "Cluster"), tag("div.card.lines", figures, *rows), id="cluster")
+
+
+def _nodes_figure(nodes: Sequence[NodeOverview]) -> Html:
+    if not nodes:
+        return figure("Nodes", "unknown", "they could not be asked", "watch")
+    silent = [node.name for node in nodes if not node.answers]
+    value = f"{len(nodes) - len(silent):,} of {len(nodes):,} answer"
+    return figure("Nodes", value, f"no answer: {_listed(silent)}" if silent else "", "risk" if silent else "")
+
+
+def _spares_figure(nodes: Sequence[NodeOverview]) -> Html:
+    if not nodes:
+        return figure("Spares", "unknown", "", "watch")
+    if free := [node.name for node in nodes if node.is_free_spare]:
+        return figure("Spares", f"{len(free):,} free", _listed(free))
+    return figure("Spares", "none free", "a recovery would wait for one", "watch")
+
+
+def _store_figure(found: StatusOverview) -> Html:
+    if (store := found.store) is None:
+        return figure("Store", "this machine", "its state directory")
+    summary = truncate(store.summary, LONGEST)
+    if not store.usable:
+        return figure("Store", "away", summary, "risk")
+    if store.warnings or store.failures:
+        return figure("Store", "needs attention", summary, "watch")
+    return figure("Store", "healthy", summary)
+
+
+def _node(node: NodeOverview) -> Html:
+    tone = ".risk" if node.is_gone else ".watch" if not node.answers or node.drained else ""
+    facts = [
+        f"drained: {truncate(node.drained, LONGEST)}" if node.drained else "",
+        f"job {_listed(node.jobs)}" if node.jobs else "free spare" if node.is_free_spare else "",
+        "witness" if node.witness else "",
+        "its jobs run on; start `cw-snapshot agent` there"
+        if node.condition is NodeCondition.NO_AGENT
+        else "",
+        "`cw-snapshot doctor` says why" if node.condition is NodeCondition.BAD_AGENT else "",
+    ]
+    more = "".join(f" · {fact}" for fact in facts if fact)
+    return tag(f"p.node{tone}", tag("b", node.name), f" {node.condition.value}", tag("span.dim", more))
+
+
+def recoveries(found: StatusOverview) -> Iterator[Html]:
+    recent = [
+        (op, rated.job.id)
+        for rated in found.jobs
+        for op in rated.job.operations
+        if op.kind == "recover" and op.outcome == "ok" and found.at - op.at < _DAY
+    ]
+    rows = [
+        tag("p", tag("b", job), f" {op.text}", tag("span.dim", f" · {span_text(found.at - op.at)} ago"))
+        for op, job in sorted(recent, key=lambda pair: -pair[0].at)
+    ]
+    if rows:
+        yield tag(
+            "section", tag("h2", "Recovered in 24 h"), tag("div.card.lines", *first_few(rows)), id="recovered"
+        )

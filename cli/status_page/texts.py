@@ -1,0 +1,36 @@
+"""How the status page writes times, counts and figures."""
+
+from __future__ import annotations
+
+import time
+
+from cw_snapshot.cli.status_page.markup import Html, tag
+
+LONGEST = 1500
+"""Commands and messages are truncated to this many characters."""
+
+
+def span_text(seconds: float) -> str:
+    whole = max(0, int(seconds))
+    for size, unit, part, small in ((86400, "d", 3600, "h"), (3600, "h", 60, "min")):
+        if whole >= size:
+            rest = whole % size // part
+            return f"{whole // size} {unit}" + (f" {rest} {small}" if rest else "")
+    return f"{whole // 60} min" if whole >= 60 else f"{whole} s"
+
+
+def utc_text(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
+
+
+def count_text(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def figure(label: str, value: str, remark: str, tone: str = "") -> Html:
+    """Return a labelled value.
+
+    :param tone: `risk` or `watch` colours it.
+    """
+    selector = f"span.figure.{tone}" if tone else "span.figure"
+    return tag(selector, tag("small.label", label), tag("b", value), tag("small", remark))

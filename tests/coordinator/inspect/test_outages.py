@@ -1,0 +1,63 @@
+"""Which jobs count as down, and what the operator is told to type."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, assess_outage
+from cw_snapshot.coordinator.inspect.risk import JobOverview, TimelineEvent
+from cw_snapshot.coordinator.policy.healing.outages import Outage
+
+JOB = JobOverview("j", "unknown", 100, nodes=["n1", "n2"], should_run=True)
+SAVED = Outage(1000, 0, nodes=["n2"])
+UNPROVEN = SAVED.blocked("j", "death-unproven", "no proof", [])
+ASSUME = "cw-snapshot recover j --assume-dead n2"
+
+
+def assess(condition=NodeCondition.SILENT, runner=True, store=True, **fields):
+    nodes = {"n1": NodeOverview("n1"), "n2": NodeOverview("n2", condition)}
+    return assess_outage(replace(JOB, **fields), nodes, runner=runner, store_usable=store)
+
+
+def test_what_is_no_outage():
+    assert assess(NodeCondition.NO_AGENT) is None, "jobs outlive their agents"
+    assert assess(should_run=False) is None
+    assert assess(NodeCondition.UP, state="running", outage=UNPROVEN) is None, "it has come back"
+
+
+@pytest.mark.parametrize(
+    ("given", "waits_for", "command"),
+    [
+        ({"outage": UNPROVEN}, "proof that n2 is dead", ASSUME),
+        ({"outage": SAVED}, "proof that n2 is dead", ASSUME),
+        ({"outage": SAVED, "lease": 30}, "its recovery", ""),
+        ({"outage": SAVED, "condition": NodeCondition.OFF}, "its recovery", ""),
+        ({"outage": UNPROVEN, "runner": False}, "you", ASSUME),
+        ({"outage": UNPROVEN, "store": False}, "the cluster's store", "cw-snapshot doctor"),
+        ({"lease": 30}, "you", "cw-snapshot recover j"),
+        ({"condition": NodeCondition.UP, "lost_trees": ["n2"]}, "you", "cw-snapshot recover j"),
+        (
+            {"operations": [TimelineEvent("op", "recover", 0, "running")]},
+            "its recovery",
+            "cw-snapshot wait op",
+        ),
+    ],
+)
+def test_what_it_waits_for(given, waits_for, command):
+    found = assess(**given)
+    assert (found.nodes, found.waits_for, found.command) == (["n2"], waits_for, command)
+    assert ("may run twice" in found.condition) == (command == ASSUME)
+
+
+def test_without_the_store_the_nodes_overrule_an_old_copy():
+    nodes = {"n2": NodeOverview("n2", NodeCondition.SILENT), "n3": NodeOverview("n3", jobs=["j"])}
+    assert assess_outage(JOB, nodes, runner=False, store_usable=False) is None
+
+
+def test_the_work_to_redo_ends_with_the_outage():
+    snapshots = [TimelineEvent("s", "snapshot", 700)]
+    assert assess(outage=SAVED, snapshots=snapshots).redo == 300
+    assert assess(last_renewal=900, snapshots=snapshots).redo == 200
+    assert assess(snapshots=snapshots).redo is None
