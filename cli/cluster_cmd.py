@@ -16,6 +16,8 @@ CLUSTER_COMMANDS = {
     "drain": "take nodes out of service",
     "resume": "put repaired nodes back in service",
     "publish": "make this machine's nodes and spares those of the cluster",
+    "import": "move this machine's records into the cluster's store",
+    "export": "copy the store's records to this machine",
 }
 
 

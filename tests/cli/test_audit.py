@@ -104,6 +104,8 @@ RECORDED = {
     "recover": "recover",
     "stop": "stop",
     "abort": "abort",
+    "cluster import": "cluster-import",
+    "cluster export": "cluster-export",
     "gpu-back": "gpu-back",
     "drill": "drill",
     "cluster drain": "drain",

@@ -1,0 +1,61 @@
+"""`cw-snapshot cluster import`: move this machine's records into the cluster's store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
+from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.errors import ExitCode
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.store_transfer.transfer import TransferStep
+
+MEANINGS = {
+    ExitCode.REFUSED: "some records failed, and the others were copied",
+    ExitCode.UNREACHABLE: "the cluster's store does not answer",
+}
+
+
+@command("import", ExitCode.REFUSED, ExitCode.UNREACHABLE, meanings=MEANINGS)
+@settings_options("repository", "cluster")
+@click.option("--plan", is_flag=True, help="Only show what would be done.")
+def import_command(context: CommandContext, plan: bool) -> int:
+    """Move this machine's records of jobs on nodes into the cluster's store, with their open migrations, the
+    policies' state and budgets, and drained nodes. Run it on each machine that has started such jobs.
+
+    Of two records of a job, the one that the nodes confirm wins. A running job that no record describes gets
+    one from the nodes and its newest snapshot, which repairs a store that was restored from a backup.
+
+    Jobs are not touched. The command can be repeated.
+    """
+    with heavy_imports():
+        from cw_snapshot.coordinator.store_transfer.transfer import import_records
+
+    context.store()
+    return run_transfer(context, "import", import_records(context.settings, plan_only=plan), plan=plan)
+
+
+def run_transfer(context: CommandContext, name: str, steps: Iterable[TransferStep], *, plan: bool) -> int:
+    """Carry out an import or export, print its steps, and return the exit status."""
+    if plan:
+        done = list(steps)
+    else:
+        with audit.action(context.settings, f"cluster-{name}") as line:
+            done = list(steps)
+            line["failed"] = [step.name for step in done if step.action == "failed"]
+
+    def text() -> None:
+        if done:
+            heads = ("KIND", "NAME", "WOULD BE" if plan else "RESULT", "")
+            print_table(heads, [(step.kind, step.name, step.action, step.detail) for step in done])
+        else:
+            click.echo(f"nothing to {name}")
+
+    context.emit(f"cluster-{name}", {"plan": plan, "steps": [asdict(step) for step in done]}, text)
+    return ExitCode.REFUSED if any(step.action == "failed" for step in done) else ExitCode.OK

@@ -1,0 +1,36 @@
+"""`cluster export` leads back from a real etcd."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from tests.cli.test_cluster_import_cmd import copy_state, steps
+from tests.release import RELEASES
+
+
+def test_another_machine_gets_all_that_was_imported(run, state, etcd, monkeypatch):
+    monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(etcd.cluster_file))
+    jobs = copy_state(RELEASES[-1], state)
+    imported = steps(run("cluster", "import", "--json"))
+    shutil.rmtree(state)
+    local = ClusterJobStore(state)
+    assert (steps(run("cluster", "export", "--plan", "--json")), local.names()) == (imported, [])
+    assert steps(run("cluster", "export", "--json")) == imported
+    assert {job: local.find(job) for job in local.names()} == jobs
+    for key in ("policy/jobs/healed.json", "policy/healing/healed.json"):
+        golden = RELEASES[-1].folder / "state" / key
+        assert json.loads((state / key).read_text()) == json.loads(golden.read_text())
+    assert set(steps(run("cluster", "export", "--json")).values()) == {"kept"}
+
+
+def test_a_drained_node_goes_there_and_back(run, state, etcd, monkeypatch):
+    monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(etcd.cluster_file))
+    run("status")
+    (file := state / "node-states" / "n1.drain").parent.mkdir()
+    file.write_text("Xid 79\n")
+    assert steps(run("cluster", "import", "--json")) == {("drain", "n1"): "copied"}
+    assert (etcd.store().get("nodes/n1.json").document["drained"], file.exists()) == ("Xid 79", False)
+    assert steps(run("cluster", "export", "--json")) == {("drain", "n1"): "copied"}
+    assert file.read_text() == "Xid 79\n"
