@@ -69,6 +69,7 @@ def explain_command(
         raise UsageError(what="name the policy FILE")
     else:
         _explain(context, only, picture, file)
+        _warn_of_witnesses(context, only)
 
 
 def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
@@ -188,6 +189,16 @@ def _print_comparison(c: CheckpointComparison) -> None:
             f"  that is {size_text(c.break_even_bytes)} at the rate at which its snapshots of "
             f"{size_text(c.seen_bytes)} are stored"
         )
+
+
+def _warn_of_witnesses(context: CommandContext, only: str | None) -> None:
+    """Warn if one more dead witness would end a job."""
+    jobs = [job for job in context.store().cluster.active() if job.lease and only in (None, job.id)]
+    if jobs and context.settings.cluster:
+        from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
+
+        for line in witness_warnings(jobs, context.cluster()):
+            note(f"warning: {line}")
 
 
 def _plot(target: Path, found: list[PolicyExplanation]) -> None:

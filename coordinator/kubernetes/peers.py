@@ -39,6 +39,12 @@ def addresses_of(slices: Any) -> dict[str, str]:
     return {node: address for node, _, address in sorted(found)}
 
 
+def zones_of(slices: Any) -> dict[str, str]:
+    """Return the zone of each node for which an EndpointSliceList names one."""
+    endpoints = (one for part in slices["items"] for one in part.get("endpoints") or [])
+    return {str(one["nodeName"]): str(one["zone"]) for one in endpoints if one.get("zone")}
+
+
 class ClusterFileWriter:
     """Keeps the cluster file, `cluster.json`, up to date with the addresses of the agents' pods. The file is
     in the folder that holds this pod's TLS certificates (:mod:`certificates`).
@@ -67,12 +73,16 @@ class ClusterFileWriter:
         """
         listed = self._api.get(
             self._path,
-            lambda slices: (addresses_of(slices), str(slices["metadata"]["resourceVersion"])),
+            lambda slices: (
+                addresses_of(slices),
+                zones_of(slices),
+                str(slices["metadata"]["resourceVersion"]),
+            ),
             labelSelector=self._selector,
         )
         if listed is None:
             raise KubernetesApiError(host=self._api.host, path=self._path, why="404 Not Found")
-        nodes, version = listed
+        nodes, zones, version = listed
         self._seen |= dict.fromkeys(nodes, now)
         for node in self._nodes.keys() - nodes.keys():
             recent = now - self._seen[node] < _LINGER.total_seconds()
@@ -82,7 +92,8 @@ class ClusterFileWriter:
         identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}
         draft = self._file.with_suffix(".new")
         draft.touch(0o600)
-        draft.write_text(json.dumps({**self._head, **identity, "nodes": nodes}, indent=1))
+        places = {"nodes": nodes, "zones": zones} if zones else {"nodes": nodes}
+        draft.write_text(json.dumps({**self._head, **identity, **places}, indent=1))
         draft.replace(self._file)
         return version
 

@@ -77,6 +77,10 @@ def test_a_plain_node_and_then_a_witness_are_cut_off(job: Writers) -> None:
 
     job.lab.isolate("n3")
     assert "one more dead witness ends job train" in job.engine.ok("ps").err
+    policy = job.engine.folder / "policy.yaml"
+    policy.write_text("version: 1\npolicies: [{name: p, selector: {job_id: train}, schedule: {every: 1h}}]\n")
+    policy.chmod(0o600)
+    assert "one more dead witness ends job train" in job.engine.ok("policy", "explain", policy).err
     assert job.replace(1, "--to", "n2")["proofs"] == {"n3": "lease"}
     assert job.record["witnesses"] == ["n1", "n2", "n4"]
     assert "witness" not in job.engine.ok("ps").err

@@ -68,3 +68,13 @@ def test_certificates_serve_one_purpose_each(tmp_path: Path) -> None:
     assert (tmp_path / "coordinator.key").stat().st_mode & 0o077 == 0
     with pytest.raises(CertificateError, match="not a self-signed CA"):
         issue(tmp_path / "node.pem", tmp_path / "node.key", node, tmp_path)
+
+
+def test_the_cluster_file_has_the_nodes_zones(
+    api: KubernetesApi, answers: dict[str, Any], tmp_path: Path
+) -> None:
+    answers[SLICES] = slices(a="127.0.0.1", b="127.0.0.2")
+    answers[SLICES]["items"][0]["endpoints"][0]["zone"] = "west"
+    ClusterFileWriter(api, "ours", "agents", tmp_path).refresh(0)
+    file = ClusterFile.load(tmp_path / "cluster.json")
+    assert (file.zones, file.warnings) == ({"a": "west"}, ())
