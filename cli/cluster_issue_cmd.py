@@ -99,7 +99,7 @@ def issue_command(
         copy = copy_command(folder, "nodes", None if len(renewed) == count else renewed)
         steps.append(("copy the renewed files, which the agents reload by themselves", [copy]))
     if members:
-        what = "copy the etcd members' files, and start them as docs/guides/cluster-store.md says"
+        what = "copy the etcd members' files, and start them as docs/guides/etcd.md says"
         steps.append((what, [copy_command(folder, "etcd", members)]))
     if new or members.items() - members_before.items() or not setup.cluster_file.exists():
         option = f" --etcd {quote(compress({**members_before, **members}))}" if members else ""

@@ -1,6 +1,6 @@
 """A real etcd for a lab: its members, its roles, and killing, stopping and restarting members.
 
-It is set up as docs/guides/cluster-store.md says, but for two things. Its members talk to each other without
+It is set up as docs/guides/etcd.md says, but for two things. Its members talk to each other without
 TLS, on a loopback interface that no node can reach. And they don't sync their disk, since a lab ends at a
 reboot.
 """

@@ -65,7 +65,7 @@ class ClusterStoreFullError(ClusterStoreUnreachableError):
     """The cluster's store, {store}, has reached its quota, and refuses writes.
 
     Fix: run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, as in
-    docs/guides/cluster-store.md. Running jobs go on without it.
+    docs/guides/etcd.md. Running jobs go on without it.
     """
 
     code = "cluster-store-full"

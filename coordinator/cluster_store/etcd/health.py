@@ -32,7 +32,7 @@ NEARLY_FULL = 0.8
 FIRST_COMPACTION_BY = 10_000
 LONGEST_HISTORY = 1_000_000
 """In revisions. etcd does not say whether it compacts, so only its history shows that it does not."""
-_GUIDE = "docs/guides/cluster-store.md"
+_GUIDE = "docs/guides/etcd.md"
 _METRIC = re.compile(r"^(etcd_\w+(?:\{.*\})?) ([\d.e+]+)$", re.MULTILINE)
 
 
