@@ -1,251 +1,165 @@
-"""Nodes die one after another under a healing policy, while runners and members of etcd are killed.
-
-There is one spare: the node that has died last, repaired. The long run, with other numbers if you like:
-
-    DEATHS=100 SEED=1 python -m pytest -s -m slow tests/lab/test_node_deaths.py
-"""
+"""Whoever is killed on whichever side, whenever: all ranks train on, or nothing is left anywhere."""
 
 from __future__ import annotations
 
 import json
-import os
-import random
-import shutil
-import socket
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass
-from itertools import pairwise
-from pathlib import Path
+import signal
+from collections.abc import Iterator, Sequence
+from itertools import product
 
 import pytest
 
-from tests.build import JOBS
-from tests.engine import Engine, eventually, losses, steps
-from tests.lab.cluster import Cluster, by_step
+from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
+from cw_snapshot.lab import agents
+from tests.engine import Engine, eventually
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.runners import Runners
+from tests.lab.faulty import NODE, Faulty
+from tests.root.test_kill_table import sockets_in_repair, stopped
 
-PROGRAM = JOBS / "redial.py"
-RULES = (
-    "schedule: {every: 30s, start_after: 30s}",
-    "retention: {keep_last: 3}",
-    "on_node_loss: recover",
-    "recover: {tries: 4, reset_after: 1s}",
-)
-MEMBERS = ("etcd1", "etcd2", "etcd3")
-CHANCES = {"leader": 0.1, "leader with its commands": 0.1, "follower": 0.15, "member": 0.35, "etcd": 0.05}
-"""What else is killed, and at which share of the deaths."""
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
+
+SIDES = ("before", "after")
+VICTIMS = ("worker", "agent", "guard", "criu", "kill")
 
 
-@dataclass(frozen=True)
-class Death:
-    tree: int
-    after: float
-    """Seconds from the repair of the last node."""
-    faults: Sequence[tuple[float, str]]
-    """When and what else is killed: in seconds after the recovery has begun, or if negative with the node."""
+@pytest.fixture
+def faulty(engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Faulty]:
+    yield Faulty(engine, make_lab, monkeypatch)
 
 
-def plan(deaths: int, seed: int) -> list[Death]:
-    dice = random.Random(seed)  # noqa: S311
-    return [
-        Death(
-            dice.randrange(2),
-            dice.uniform(0.5, 2),
-            sorted((dice.uniform(-1, 4), what) for what, chance in CHANCES.items() if dice.random() < chance),
+TAKE_PHASES = [phase.value for phase in TAKE]
+EVERY_MOMENT = [False, pytest.param(True, marks=pytest.mark.slow)]
+"""The usual run takes a third of the moments, of each victim other ones; the slow tests take all."""
+
+
+def moments(victim: str, phases: Sequence[str], *, every: bool) -> Iterator[tuple[str, str]]:
+    shift = VICTIMS.index(victim)
+    for number, moment in enumerate(product(phases, SIDES)):
+        if every or (number + shift) % 3 == 0:
+            yield moment
+
+
+@pytest.mark.parametrize("every", EVERY_MOMENT)
+@pytest.mark.parametrize("victim", ["worker", "agent", "guard", "kill"])
+def test_somebody_dies_in_a_take(faulty: Faulty, undisturbed: Losses, victim: str, every: bool) -> None:
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    phases = [*TAKE_PHASES, "commit"] if victim == "kill" else TAKE_PHASES
+    for phase, side in moments(victim, phases, every=every):
+        row = f"{victim} {side} {phase}"
+        known = faulty.snapshots()
+        done = faulty.strike(victim, side, phase, "take", "train", "--json")
+        faulty.mend(victim)
+        faulty.assert_trains_on(row)
+        committed = done.returncode == 0 or (victim, side, phase) == ("kill", "after", "commit")
+        assert faulty.snapshots() - known == committed, row
+        assert done.returncode in (0, 3, 4, 5, -9), f"{row}: {done.stdout}{done.stderr}"
+        if victim == "guard" and phase != "open" and (side, phase) != ("before", "stop"):
+            assert done.returncode == 0, row  # before STOP a take without a guard may be refused
+    assert faulty.take()["nodes"] == ["n1", "n2"]
+    assert faulty.finish() == undisturbed
+
+
+def test_go_comes_when_a_node_has_just_gone_by_itself(faulty: Faulty, undisturbed: Losses) -> None:
+    """The agent hangs while GO is told; its worker's deadline passes, or is about to, when it goes on."""
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    agent = agents.agent_pid(faulty.lab.folder, faulty.lab.node(NODE))
+    outcomes = []
+    for seconds in (3.0, 0.6, 0.8, 0.9, 0.95, 1.0, 1.05):
+        known = faulty.snapshots()
+        done = faulty.strike(
+            f"late={agent}:{seconds}", "before", "go", "take", "train", "--json", "--max-pause", "1s"
         )
-        for _ in range(deaths)
-    ]
+        outcomes.append(done.returncode)
+        assert done.returncode in (0, 5), done.stdout + done.stderr
+        assert faulty.snapshots() - known == (done.returncode == 0)
+        faulty.assert_trains_on(f"{seconds} s")
+        if done.returncode == 0:
+            # GO was there when the node looked, which may be late on a busy machine.
+            assert json.loads(done.stdout)["pause_seconds"] < 2
+    assert outcomes[0] == 5
+    assert faulty.finish() == undisturbed
 
 
-def jumps_ahead(marks: Path) -> list[str]:
-    """The evidence that two copies of a rank have run at once; see redial.py."""
-    found = []
-    for entry in os.scandir(marks):
-        rank, number, _ = entry.name.split(".")
-        found.append((rank, entry.stat(follow_symlinks=False).st_mtime_ns, int(number)))
-    return [
-        f"rank {rank}: {before} is followed by {number} at {at / 1e9:.1f}"
-        for (last, _, before), (rank, at, number) in pairwise(sorted(found))
-        if rank == last and number > before + 1
-    ]
-
-
-def start_rank(rank: int, port: int, *words: str | Path) -> subprocess.Popen[bytes]:
-    environment = {"RANK": str(rank), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    return subprocess.Popen([sys.executable, PROGRAM, *words], env=environment)
-
-
-def undisturbed(out: Path, count: int) -> Losses:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    ranks = [start_rank(rank, port, "--out", out, "--steps", str(count)) for rank in range(2)]
-    try:
-        assert [rank.wait(120) for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
-    return by_step(out)
-
-
-class Series:
-    """The job, its cluster and three runners."""
-
-    def __init__(self, cluster: Cluster, runners: Runners) -> None:
-        self.cluster, self.runners, self.lab = cluster, runners, cluster.lab
-        self.marks, self.end = cluster.engine.folder / "marks", cluster.engine.folder / "end"
-        self.nodes, self.incarnation = ["n1", "n2"], 0
-        self.dice = random.Random(0)  # noqa: S311
-
-    def begin(self) -> None:
-        self.marks.mkdir()
-        for name in "abc":
-            self.runners.start(name)
-        words = ("--out", self.cluster.out, "--until", self.end, "--marks", self.marks)
-        options = ("--nodes", ",".join(self.nodes), "--nproc-per-node", "1")
-        self.cluster.engine.job("train", [sys.executable, PROGRAM, *words], *options)
-        self.cluster.wait_steps(3)
-        self.cluster.take("--max-pause", "60s")
-        self.runners.says("watching n1, n2")
-
-    def is_healed(self) -> bool:
-        for report in (event["recover"] for event in self.runners.healed()):
-            if report["incarnation"] > self.incarnation:
-                self.incarnation = report["incarnation"]
-                for tree in report["trees"]:
-                    self.nodes[tree["tree"]] = tree["to"]
-                return True
-        return False
-
-    def kill(self, what: str) -> None:
-        """A runner is started again at once, as by systemd."""
-        if what == "member":
-            self.lab.etcd.kill(self.dice.choice(MEMBERS))
-        elif what == "etcd":
-            self.lab.etcd.kill()
-            time.sleep(self.dice.uniform(1, 6))
-            self.lab.etcd.revive()
+@pytest.mark.parametrize(
+    ("victim", "phases"),
+    [("cut", ("stop", "shadow", "pages")), ("agent-hang", ("skeleton", "go")), ("hang-command", ("shadow",))],
+)
+def test_nobody_is_heard_in_a_take(
+    faulty: Faulty, undisturbed: Losses, victim: str, phases: tuple[str, ...]
+) -> None:
+    """The network of the agents is cut, or somebody hangs, for longer than any deadline of the pause."""
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    for phase in phases:
+        known = faulty.snapshots()
+        words = ("take", "train", "--json", "--max-pause", "1s")
+        if victim == "hang-command":
+            command = faulty.hang(phase, *words)
+            faulty.wait_steps(2)  # with the command still there
+            command.send_signal(signal.SIGCONT)
+            code = command.wait()
         else:
-            names = [
-                name for name in self.runners.processes if self.runners.leads(name) != (what == "follower")
-            ]
-            name = self.dice.choice(sorted(names or self.runners.processes))
-            self.runners.kill(name, commands=what != "leader")
-            self.runners.start(name)
-
-    def go_through(self, death: Death) -> None:
-        time.sleep(death.after)
-        victim, tries = self.nodes[death.tree], self.runners.log().count("recovering, try")
-        self.lab.kill(victim)
-        begun = None
-        for at, what in death.faults:
-            if at >= 0:
-                if begun is None:
-                    eventually(
-                        "a recovery begins",
-                        lambda: self.runners.log().count("recovering, try") > tries,
-                        120,
-                        0.1,
-                    )
-                    begun = time.monotonic()
-                time.sleep(max(0.0, begun + at - time.monotonic()))
-            self.kill(what)
-        eventually(f"the webhook learns that {victim} was replaced", self.is_healed, 180, 0.1)
-        assert victim not in self.nodes
-        self.lab.revive(victim)
-        if any(what == "member" for _, what in death.faults):
-            self.lab.etcd.revive()
-        self.cluster.wait_steps(3)
-        assert not jumps_ahead(self.marks)
-        assert [name for name, runner in self.runners.processes.items() if runner.poll() is not None] == []
-
-    def finish(self, deaths: int) -> None:
-        counted = f'recoveries_total{{job_id="train",policy="p",result="ok"}} {deaths}.0'
-        eventually(counted, lambda: counted in self.runners.metrics(self.runners.leader()), 60, 0.2)
-        out = self.cluster.out
-        # The files keep the steps that were rolled back, so the job must not end before any of those.
-        furthest = max(step for lines in losses(out).values() for step in steps(lines))
-        eventually("it has caught up", lambda: steps(losses(out)[0])[-1] > furthest, 600, 0.2)
-        self.end.touch()
-        eventually("it ends", lambda: all("final" in lines[-1] for lines in losses(out).values()))
-        result = by_step(out)
-        assert result == undisturbed(out.with_name("undisturbed"), len(result[0]) - 1)
-        assert not jumps_ahead(self.marks)
-        self.runners.assert_sound()
-
-    def keep_logs(self) -> Path:
-        kept = Path(tempfile.mkdtemp(prefix="node-deaths-"))
-        (kept / "events.json").write_text(json.dumps(self.runners.events, indent=1))
-        with suppress(OSError):
-            shutil.copytree(self.cluster.out, kept / "out")
-        for name, folder in (("lab", self.lab.folder), ("runners", self.runners.folder)):
-            for path in folder.rglob("*"):
-                if path.suffix in (".log", ".json", ".jsonl", ".prom"):
-                    (copy := kept / name / path.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
-                    with suppress(OSError):
-                        shutil.copyfile(path, copy)
-        return kept
+            code = faulty.strike(victim, "after", phase, *words).returncode
+            faulty.wait_steps(2)  # before anything is mended
+            faulty.mend(victim)
+        assert code in (4, 5), phase
+        faulty.assert_trains_on(f"{victim} after {phase}")
+        assert faulty.snapshots() == known
+    assert faulty.take()["nodes"] == ["n1", "n2"]
+    assert faulty.finish() == undisturbed
 
 
-def survive(engine: Engine, make_lab: MakeLab, deaths: Sequence[Death]) -> None:
-    cluster = Cluster(engine, make_lab(nodes=3, nics=1, etcd=True), ())
-    with closing(Runners(engine, *RULES)) as runners:
-        series, begun = Series(cluster, runners), time.monotonic()
-        try:
-            series.begin()
-            for number, death in enumerate(deaths, 1):
-                faults = "".join(f", {what} at {at:.1f} s" for at, what in death.faults)
-                print(
-                    f"death {number} of {len(deaths)}: {series.nodes[death.tree]}{faults}", end="", flush=True
-                )
-                series.go_through(death)
-                print(f"; on {', '.join(series.nodes)} after {time.monotonic() - begun:.0f} s in all")
-            series.finish(len(deaths))
-        except BaseException:
-            print("", *runners.log().splitlines()[-40:], f"all logs are in {series.keep_logs()}", sep="\n")
-            raise
+@pytest.mark.alone
+def test_an_agent_repairs_what_its_predecessor_left(faulty: Faulty, undisturbed: Losses) -> None:
+    """Agent, worker and guard die in the pause: the job stands still until the agent is started."""
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    done = faulty.strike("all", "after", "skeleton", "take", "train", "--json")
+    assert done.returncode == 4, done.stdout
+    assert NODE in done.stdout
+    assert stopped(faulty.ranks())
+    faulty.mend("all")
+    faulty.assert_trains_on("an agent was started")
+    assert faulty.take()["nodes"] == ["n1", "n2"]
+    assert faulty.finish() == undisturbed
 
 
-@pytest.mark.lab
-@pytest.mark.root
-@pytest.mark.quick("several-runners")
-def test_two_deaths(engine: Engine, make_lab: MakeLab) -> None:
-    """The second brings the job back to the first node, which had MASTER_ADDR."""
-    survive(engine, make_lab, [Death(0, 0, [(1, "leader")]), Death(1, 1, [(0.5, "member")])])
+def test_criu_dies_in_a_take(faulty: Faulty) -> None:
+    """It may harm the job of its node, and then the command says so; the others go on either way."""
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    done = faulty.strike("criu", "before", "skeleton", "take", "train", "--json")
+    assert done.returncode == 10, done.stdout
+    faulty.assert_clean()
+    pids = faulty.ranks()
+    eventually("no task is stopped", lambda: not stopped(pids), 30)
+    eventually("no socket is in repair mode", lambda: not sockets_in_repair(pids), 20)
 
 
-@pytest.mark.lab
-@pytest.mark.root
-@pytest.mark.slow
-@pytest.mark.timeout(0)
-def test_many_deaths(engine: Engine, make_lab: MakeLab) -> None:
-    survive(engine, make_lab, plan(int(os.environ.get("DEATHS", "100")), int(os.environ.get("SEED", "1"))))
+RESTORE_PHASES = [phase.value for phase in RESTORE]
 
 
-def test_a_second_copy_of_a_rank_is_noticed(tmp_path: Path) -> None:
-    """One that begins when the first has ended is not."""
-    (marks := tmp_path / "marks").mkdir()
-    ranks: list[subprocess.Popen[bytes]] = []
+@pytest.mark.parametrize("every", EVERY_MOMENT)
+@pytest.mark.parametrize("victim", VICTIMS)
+def test_somebody_dies_in_a_restore(faulty: Faulty, undisturbed: Losses, victim: str, every: bool) -> None:
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    faulty.take()
+    faulty.kill()
+    for phase, side in moments(victim, RESTORE_PHASES, every=every):
+        faulty.restore_fails(victim, side, phase)
+    faulty.restore("latest:train", "n2,n1")
+    faulty.wait_steps(3)
+    assert faulty.finish() == undisturbed
 
-    def add_rank() -> None:
-        before = len(list(marks.glob("0.3.*")))
-        ranks.append(start_rank(0, 0, "--out", tmp_path / "out", "--marks", marks))
-        eventually("it counts", lambda: len(list(marks.glob("0.3.*"))) > before)
 
-    try:
-        add_rank()
-        ranks[0].kill()
-        ranks[0].wait()
-        add_rank()
-        assert not jumps_ahead(marks)
-        add_rank()
-        eventually("it is noticed", lambda: jumps_ahead(marks))
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+@pytest.mark.parametrize(
+    ("victim", "phases"), [("cut", ("skeleton", "go")), ("agent-hang", ("pages",)), ("hang-command", ("go",))]
+)
+def test_nobody_is_heard_in_a_restore(
+    faulty: Faulty, undisturbed: Losses, victim: str, phases: tuple[str, ...]
+) -> None:
+    faulty.train("n1,n2", run=("--nproc-per-node", "1"))
+    faulty.take()
+    faulty.kill()
+    for phase in phases:
+        faulty.restore_fails(victim, "after", phase)
+    faulty.restore("latest:train", "n2,n1")
+    faulty.wait_steps(3)
+    assert faulty.finish() == undisturbed

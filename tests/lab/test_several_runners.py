@@ -1,4 +1,4 @@
-"""Policy runners on several machines, with a real etcd. test_node_deaths.py has the quick test."""
+"""Policy runners on several machines, with a real etcd. test_deaths_in_a_row.py has the quick test."""
 
 from __future__ import annotations
 
