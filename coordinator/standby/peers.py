@@ -19,10 +19,9 @@ from cw_snapshot.coordinator.cluster.jobs import (
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.schedulers import scheduler_of
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
@@ -69,8 +68,8 @@ def find_remote_standbys(
 def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:
     if not nodes:
         return []
-    job = ClusterJob(caller.job, 0, list(nodes), [], "")
-    return [node for node, state in scheduler_of(job, caller.settings).states(nodes).items() if not state.off]
+    marks = Membership.of(caller.settings).marks
+    return [node for node in nodes if not marks.is_off(node)]
 
 
 def _hosts(caller: StandbyClient) -> set[str]:
