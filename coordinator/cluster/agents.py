@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +11,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,7 +22,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT,
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.coordinator.protocol.wire.event_loop import open_channel, wait_for
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -35,7 +33,6 @@ _SETTLE = timedelta(seconds=3)
 waiting for the other nodes' answers.
 """
 _WITNESSES = 5
-_channels = count()
 _TLS_FAILURES = {
     "Hostname Verification|is not in peer certificate": "its certificate is another node's",
     "certificate has expired": "its certificate has expired, or its authority has",
@@ -327,19 +324,8 @@ def _failure_reason(details: str) -> str:
 async def _channel(
     address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
 ) -> grpc.aio.Channel:
-    """Open a gRPC channel to an agent. This is a coroutine because a channel belongs to the event loop on
-    which it was made.
-    """
-    # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
-    # variable once, at its first channel. Jobs must not inherit it.
-    quiet = next(_channels) == 0 and "GRPC_VERBOSITY" not in os.environ
-    if quiet:
-        os.environ["GRPC_VERBOSITY"] = "ERROR"
-    try:
-        return grpc.aio.secure_channel(address, credentials, options=options)
-    finally:
-        if quiet:
-            del os.environ["GRPC_VERBOSITY"]
+    """Open a channel to an agent. A coroutine, so that it runs on the event loop."""
+    return open_channel(address, credentials, options)
 
 
 def close_all(clients: Iterable[AgentClient]) -> None:
