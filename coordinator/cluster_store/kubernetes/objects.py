@@ -87,7 +87,7 @@ class KubernetesObject:
 
 
 @dataclass(slots=True)
-class _Call:
+class _ApiCall:
     """One read or write, over all its requests."""
 
     end: float
@@ -95,7 +95,7 @@ class _Call:
     """Whether the server may have carried out a request whose answer we lack."""
 
     @classmethod
-    def begin(cls) -> _Call:
+    def begin(cls) -> _ApiCall:
         return cls(time.monotonic() + _CALL.total_seconds())
 
     @property
@@ -111,15 +111,15 @@ class NamespacedObjects:
         self._content = "data" if kind == "ConfigMap" else "spec"
         self.store = f"Kubernetes at {api.host} (namespace {namespace})"
 
-    def get(self, name: str, call: _Call | None = None) -> KubernetesObject | None:
-        status, answer = self._send(call or _Call.begin(), "GET", name)
+    def get(self, name: str, call: _ApiCall | None = None) -> KubernetesObject | None:
+        status, answer = self._send(call or _ApiCall.begin(), "GET", name)
         return self._parsed(answer) if status != HTTPStatus.NOT_FOUND else None
 
     def select(self, label: str, value: str) -> Iterator[KubernetesObject]:
         """Yield the objects with a label. All pages show the same instant."""
         query = {"labelSelector": f"{label}={value}", "limit": str(_PAGE)}
         while True:
-            _, page = self._send(_Call.begin(), "GET", "", None, **query)
+            _, page = self._send(_ApiCall.begin(), "GET", "", None, **query)
             with self._parsing():
                 found = [KubernetesObject.from_json(one) for one in page["items"] or []]
                 query["continue"] = str(page["metadata"].get("continue", ""))
@@ -135,7 +135,7 @@ class NamespacedObjects:
         :param write: a new id for this write, by which it is recognized if its answer gets lost.
         :raises StoreConflictError: it has another version.
         """
-        name, write, call = object_name(key), write or secrets.token_hex(8), _Call.begin()
+        name, write, call = object_name(key), write or secrets.token_hex(8), _ApiCall.begin()
         metadata["annotations"] = {**metadata.get("annotations", {}), _KEY: key, _WRITE: write}
         metadata["name"] = name
         body = {"metadata": metadata, self._content: content}
@@ -159,7 +159,7 @@ class NamespacedObjects:
 
         :raises StoreConflictError: it has another version, or is gone.
         """
-        call = _Call.begin()
+        call = _ApiCall.begin()
         condition = {"preconditions": {"resourceVersion": version}}
         status, _ = self._send(call, "DELETE", object_name(key), condition)
         if status in _REFUSED and not call.unanswered:
@@ -170,21 +170,21 @@ class NamespacedObjects:
     def remove(self, name: str, version: str | None = None) -> bool:
         """Delete an object, if it has this version or none is given. Return whether it is gone."""
         condition = {"preconditions": {"resourceVersion": version}}
-        return self._send(_Call.begin(), "DELETE", name, condition)[0] != HTTPStatus.CONFLICT
+        return self._send(_ApiCall.begin(), "DELETE", name, condition)[0] != HTTPStatus.CONFLICT
 
     def patch(self, name: str, content: Mapping[str, Any]) -> bool:
         """Set fields of an object, whatever its version. Return False if it does not exist."""
-        status, _ = self._send(_Call.begin(), "PATCH", name, {self._content: content})
+        status, _ = self._send(_ApiCall.begin(), "PATCH", name, {self._content: content})
         return status != HTTPStatus.NOT_FOUND
 
     def try_out(self) -> None:
         """Check that the server would create an object here, and lists them. Changes nothing."""
-        call = _Call.begin()
+        call = _ApiCall.begin()
         self._send(call, "POST", "", {"metadata": {"generateName": "check-"}}, dryRun="All")
         self._send(call, "GET", "", None, limit="1")
 
     def _send(
-        self, call: _Call, method: str, name: str, body: object = None, /, **query: str
+        self, call: _ApiCall, method: str, name: str, body: object = None, /, **query: str
     ) -> tuple[int, dict[str, Any]]:
         """Send a request, and again while the server is busy. Each write names its version, so a repetition
         can't happen twice. Return a success, a conflict, or that the object does not exist.

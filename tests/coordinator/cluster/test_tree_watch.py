@@ -143,7 +143,7 @@ def test_a_node_that_answers_late_and_then_falls_silent(scene: Scene) -> None:
     scene.watch_until(lambda: scene.checker.is_watched(JOB))
     scene.silent.set()
     assert scene.changed.wait(PATIENCE)
-    assert scene.checker.liveness(JOB) == Liveness(lost=["n1"])
+    assert scene.checker.liveness(JOB) == Liveness(lost=["n1"], causes={"n1": "silent"})
 
 
 def test_an_old_agent_is_polled(scene: Scene) -> None:
