@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.cluster_file import ClusterFile, ClusterFileError, EtcdConfig, KubernetesConfig
 from cw_snapshot.coordinator.cluster_store.directory import DirectoryStore
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStore
+from cw_snapshot.coordinator.input_files import CLUSTER
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.settings import Settings
@@ -38,6 +40,10 @@ def open_store(settings: Settings) -> ClusterStore:
             if os.path.exists(mark) or _mentions_store(settings.cluster):  # noqa: PTH110
                 raise
             config = None
+        except UntrustedPathError:  # every command that needs a node refuses such a file
+            if os.path.exists(mark):  # noqa: PTH110
+                raise
+            config = None
         if config is None:
             return DirectoryStore(settings.state_dir)
         with suppress(OSError):
@@ -60,7 +66,7 @@ def _store_config(path: Path, _version: tuple[int, ...]) -> EtcdConfig | Kuberne
 
 def _mentions_store(path: Path) -> bool:
     with suppress(OSError):
-        return path.is_file() and b'"store"' in path.read_bytes()
+        return path.is_file() and b'"store"' in CLUSTER.read(path)
     return False
 
 

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreacha
 from cw_snapshot.coordinator.cluster_store.opening import SHARED_MARK, open_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError, StateDamagedError, flocked, job_lock, write_json
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 from tests.coordinator.cluster_store.contract import StoreContract
 
 
@@ -87,6 +88,17 @@ def test_a_broken_cluster_file_gives_the_directory_only_if_it_can_name_no_store(
     settings.cluster.unlink()
     (settings.state_dir / SHARED_MARK).touch()
     with pytest.raises(ClusterFileError):
+        open_store(settings)
+
+
+def test_an_untrusted_cluster_file_does_not_hold_up_a_machine_that_has_no_store(settings: Settings) -> None:
+    settings.state_dir.mkdir()
+    settings = replace(settings, cluster=settings.state_dir.with_name("cluster.json"))
+    settings.cluster.write_text("{}")
+    settings.cluster.chmod(0o666)
+    assert not open_store(settings).shared
+    (settings.state_dir / SHARED_MARK).touch()
+    with pytest.raises(UntrustedPathError):
         open_store(settings)
 
 
