@@ -66,7 +66,11 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
     The job's record is removed last, so that the command can be repeated.
     """
     from cw_snapshot.coordinator.cluster.agents import answers_of, ask_each
-    from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
+    from cw_snapshot.coordinator.cluster.jobs import (
+        ClusterJobRunsError,
+        nodes_that_may_run,
+        refuse_if_running,
+    )
     from cw_snapshot.coordinator.protocol.messages import topics
 
     jobs, cluster = context.store().cluster, context.cluster()
@@ -74,7 +78,7 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         if (known := jobs.find(job)) is None:
             raise BusyError(job=job)
         try:
-            awake = refuse_if_running(job, known.may_run_on, cluster, patient=False)
+            awake = refuse_if_running(job, nodes_that_may_run(jobs, known), cluster, patient=False)
         except ClusterJobRunsError as error:
             raise removal.JobNotEndedError(job=job) from error
         with awake.connect(list(awake.nodes)) as clients:

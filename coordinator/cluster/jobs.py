@@ -83,6 +83,16 @@ class NoJobInterfaceError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+def nodes_that_may_run(jobs: ClusterJobStore, job: ClusterJob | None) -> list[str]:
+    """Return the nodes that must confirm that a job has ended: those of its record, and those of a migration
+    that may have committed although the record does not say so yet.
+    """
+    if job is None:
+        return []
+    migration = jobs.open_migration(job.id)
+    return [*job.may_run_on, *(migration.nodes if migration and not migration.verdict else ())]
+
+
 def refuse_if_running(
     job: str,
     nodes: Sequence[str],
@@ -386,7 +396,7 @@ def start(
         leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):
         known = jobs.find(request.job)
-        before, epoch = known.may_run_on if known else [], jobs.epoch(request.job)
+        before, epoch = nodes_that_may_run(jobs, known), jobs.epoch(request.job)
         awake = refuse_if_running(
             request.job, before, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
         )
@@ -419,10 +429,10 @@ def start(
             for one in wanted.values():
                 one.epoch = epoch
             starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
-            answers = {}
+            answers, still_held = {}, partial(jobs.confirm, request.job) if jobs.shared else None
             try:
                 with leases.leased_start(
-                    record, with_witnesses_of(record, cluster).only(living), request.lease
+                    record, with_witnesses_of(record, cluster).only(living), request.lease, still_held
                 ):
                     jobs.save(record)
                     answers = ask_all(starts)

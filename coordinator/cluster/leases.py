@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.protocol.lease_rules import (
 )
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import lease_json
-from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
@@ -110,17 +110,19 @@ def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
     return None
 
 
-def fence(job_id: str, incarnation: int, cluster: Cluster) -> LeaseStatus:
+def fence(job_id: str, incarnation: int, cluster: Cluster, started: str = "") -> LeaseStatus:
     """Make the witnesses stop renewing the leases of this incarnation and all before it, for good.
 
     The result gives each tree's remaining seconds (`left`): that long after this returns, the tree is dead,
     wherever it is. The call may be repeated.
 
+    :param started: when that incarnation began. A later run under the same id may have its number.
     :raises NoMajorityError, NoLeaseError: no tree is proven dead.
     """
     with quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
-        if (lease := _newest(replies, incarnation)) is None or _is_void(lease, replies):
+        lease = _newest(replies, incarnation)
+        if lease is None or _is_void(lease, replies) or started not in ("", lease.started):
             raise NoLeaseError(job=job_id, incarnation=incarnation)
         return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
 
@@ -181,10 +183,15 @@ def check_term(cluster: Cluster, term: timedelta) -> None:
 
 
 @contextmanager
-def leased_start(job: ClusterJob, awake: Cluster, term: timedelta | None) -> Iterator[None]:
-    """Wrap the start of a job's trees: acquire the lease before, and start their lease guards after."""
+def leased_start(
+    job: ClusterJob, awake: Cluster, term: timedelta | None, confirm: Callable[[], object] | None = None
+) -> Iterator[None]:
+    """Wrap the start of a job's trees: acquire the lease before, and start their lease guards after.
+
+    :param confirm: as for :func:`void_leases`.
+    """
     if not term:
-        void_leases(job.id, awake)
+        void_leases(job.id, awake, confirm)
         yield
         return
     with quorum_of(job.id, awake) as quorum:
@@ -231,18 +238,26 @@ def withdraw(quorum: Quorum, lease: Lease) -> None:
         quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
-def void_leases(job_id: str, awake: Cluster) -> None:
+def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | None = None) -> None:
     """Tell the witnesses that a job now starts without a lease, so that the lease of an earlier run under the
     same job id is not mistaken for the new run's.
 
     :param awake: the nodes that have just answered; only witnesses among them are told.
+    :param confirm: raises if the caller has lost a hold on the job that can expire. Only the leases from
+        before that call are voided, so never that of the caller's successor.
     """
-    if len(awake.witnesses) >= _FEWEST_WITNESSES:
-        with quorum_of(job_id, awake) as quorum:
-            quorum.send(
-                {node: at for node, at in awake.witnesses.items() if node in awake.nodes}, {"void": 1}
-            )
-            quorum.wait_for_rest(_VOID_TIMEOUT)
+    if len(awake.witnesses) < _FEWEST_WITNESSES:
+        return
+    witnesses, newest = {node: at for node, at in awake.witnesses.items() if node in awake.nodes}, ANY_LEASE
+    with quorum_of(job_id, awake) as quorum:
+        if confirm:
+            quorum.send(witnesses, {})
+            if (lease := _newest(quorum.wait_for_rest(_VOID_TIMEOUT))) is None:
+                return
+            confirm()
+            newest = lease.serial
+        quorum.send(witnesses, {"void": newest})
+        quorum.wait_for_rest(_VOID_TIMEOUT)
 
 
 def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from cw_snapshot.coordinator.cluster import jobs, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
-from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.jobs.handle import JobEnvironment, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.jobs.local import LocalJobHandle
@@ -79,8 +79,7 @@ class ClusterJobHandle(JobHandle):
         return self._record().nodes
 
     def refuse_if_running(self, assume_dead: Sequence[str] = ()) -> None:
-        known = self._records.find(self.id)
-        nodes = known.may_run_on if known else []
+        nodes = jobs.nodes_that_may_run(self._records, self._records.find(self.id))
         jobs.refuse_if_running(self.id, nodes, self._cluster, assume_dead, patient=not self._records.shared)
 
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
@@ -142,6 +141,9 @@ class ClusterJobHandle(JobHandle):
         known, epoch, outage = None, 0, None
         try:
             if (known := self._records.find(self.id)) is not None:
+                if self._records.shared:  # others will trust `stopped`, so a migration's target must answer
+                    with suppress(MigrationUndecidedError):
+                        known = current_record(self._records, known, self._cluster)
                 epoch = self._fence(known)
                 known = self._records.mark_stop_requested(known)
         except ClusterStoreUnreachableError as error:

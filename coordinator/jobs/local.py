@@ -46,7 +46,7 @@ class LocalJobHandle(JobHandle):
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs
 
-            needed, patient = known.may_run_on if known else [], not env.store.cluster.shared
+            needed, patient = jobs.nodes_that_may_run(env.store.cluster, known), not env.store.cluster.shared
             jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
         elif known and not known.stopped:
             nodes = ", ".join(known.nodes)

@@ -18,7 +18,7 @@ from typing import Any
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
-from cw_snapshot.coordinator.protocol.messages.topics import LeaseAnswer, LeaseQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, LeaseAnswer, LeaseQuestion
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
@@ -119,7 +119,8 @@ class LeaseWitness:
             elif "withdraw" in question:
                 state = state.withdraw(question["withdraw"])
             elif "void" in question and state.leases:
-                state = replace(state, void=True)
+                meant = question["void"] == ANY_LEASE or question["void"] >= state.leases[-1].serial
+                state = replace(state, void=state.void or meant)
             self._save(name, job, state)
             ages = [
                 lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in state.leases

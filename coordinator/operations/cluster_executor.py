@@ -414,7 +414,8 @@ class ClusterExecutor(Executor):
                         living = awake.result().nodes
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead, living))
                     else:
-                        leases.void_leases(job, awake.result())
+                        still_held = partial(jobs.confirm, job) if jobs.shared else None
+                        leases.void_leases(job, awake.result(), still_held)
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
                 placed = replace(

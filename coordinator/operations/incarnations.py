@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
@@ -35,9 +36,7 @@ def may_run_on(
     first. They come from the job's record, and from the snapshot if that record is missing or may be out of
     date.
     """
-    nodes = list(known.may_run_on) if known else []
-    if (migration := jobs.open_migration(commit.job)) and not migration.verdict:
-        nodes += migration.nodes
+    nodes = nodes_that_may_run(jobs, known)
     is_stored = known and jobs.shared and known.incarnation >= commit.incarnation
     if not known or not (is_stored or known.incarnation > commit.incarnation or _has_migrated(known, commit)):
         taken = (summary_of(commit).get("cluster_job") or {}).get("nodes", [])

@@ -260,6 +260,7 @@ class Recovery:
                     except InterruptedBySignalError as error:
                         error.fix = _advice(error, self._job)
                         raise
+                    replacement.check_holds()  # the wait for a lease's end may have been long
                     self._phase("restore")
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                 self._timer.time_redone(job, commit)
@@ -351,12 +352,15 @@ class Recovery:
         """
         job, safe_at = found.loss.job, 0.0
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
+        fence = partial(
+            leases.fence, job.id, job.incarnation, with_witnesses_of(job, self._cluster), job.started
+        )
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
-            left = leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster)).left
+            left = fence().left
             safe_at = time.monotonic() + max(left[tree] for tree in unreachable_trees(found.loss, leased))
         elif found.lease:
             with suppress(CwError):  # only in case a node was wrongly assumed dead
-                leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster))
+                fence()
         self._kill(running)
         if running:
             self._timer.time_stop(job, time.time())

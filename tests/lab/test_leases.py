@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, quorum_of
 from cw_snapshot.coordinator.cluster_file import SCHEMA
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, now_text, tree_store
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, namespaces
@@ -134,6 +134,25 @@ def test_a_lease_follows_a_move_and_ends_with_its_job(job: Leased) -> None:
         job.run(*options)
         if options:
             assert (job.standing.incarnation, job.standing.term) == (0, timedelta(minutes=9))
+    assert leases.lease_status("train", job.agents) is None
+
+
+def test_a_command_that_wakes_up_leaves_the_lease_of_the_next_run_alone(job: Leased) -> None:
+    job.run("--lease", "10m")
+    first = job.record
+
+    def run_again() -> None:
+        job.engine.ok("stop", "train")
+        job.engine.ok("rm-job", "train")  # so the next run is incarnation 0 too
+        eventually("its start time will differ", lambda: now_text() > first.started)
+        job.run("--lease", "9m")
+
+    leases.void_leases("train", job.agents, confirm=run_again)
+    with pytest.raises(leases.NoLeaseError):
+        leases.fence("train", 0, job.agents, first.started)
+    assert job.standing.started == job.record.started
+    assert leases.fence("train", 0, job.agents, job.record.started).term == timedelta(minutes=9)
+    leases.void_leases("train", job.agents, confirm=lambda: None)
     assert leases.lease_status("train", job.agents) is None
 
 

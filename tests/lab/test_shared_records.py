@@ -184,6 +184,42 @@ def test_a_run_that_wakes_up_starts_nothing(machines, successor):
     assert list(trees(a)) == (["n3"] if successor == "run" else [])
 
 
+def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines):
+    a, b, _ = machines
+    a.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *SLEEP)
+    a.take(*PATIENT)
+    a.lab.kill("n2")
+    words = ("command", "hang", "before", "call=End", "recover", "--json", "train", "--spares", "n3")
+    process = a.engine.other_process(
+        [sys.executable, FAULTS, *words], env=a.engine.environment, stdout=subprocess.PIPE
+    )
+    eventually("it is stopped", lambda: process.poll() is not None or stopped([process.pid]))
+    wait_for_holds_to_end(a)
+    b.engine.ok("run", "--job-id", "other", "--nodes", "n3", *SLEEP)
+    process.send_signal(signal.SIGCONT)
+    assert json.loads(process.communicate(timeout=200)[0]).get("code") == "hold-lost"
+    assert len(trees(a)["n3"]) == 1
+    assert places(b.engine.ok("recover", "train", "--json").json) == ["n1", "n4"]
+
+
+def test_the_silent_target_of_an_unrecorded_migration_may_run_the_job(machines):
+    a, b, _ = machines
+    a.engine.ok("run", "--job-id", "train", "--nodes", "n1", *SLEEP)
+    words = ("migrate", "train", "--from", "n1", "--to", "n3", *PATIENT)
+    assert struck(a, "kill", "before", "go", *words).code == -signal.SIGKILL
+    eventually("it has moved", lambda: list(trees(a)) == ["n3"])
+    wait_for_holds_to_end(a)
+    target = a.lab.node("n3")
+    os.kill(agents.agent_pid(a.lab.folder, target), signal.SIGKILL)
+    eventually("its agent is gone", lambda: agents.agent_pid(a.lab.folder, target) is None)
+    assert records(a).find("train").nodes == ["n1"]
+    for where in (("--nodes", "n2"), ()):
+        assert refusal(b, "run", "--job-id", "train", *where, *SLEEP) == (3, "nodes-may-run-job")
+    assert refusal(b, "rm-job", "train") == (3, "nodes-may-run-job")
+    assert refusal(b, "stop", "train") == (4, "job-may-run")
+    assert records(a).find("train").may_run_on == list(trees(a)) == ["n3"]
+
+
 @pytest.mark.slow
 def test_a_stop_that_wakes_up_leaves_the_next_incarnation_alone(machines):
     a, b, _ = machines

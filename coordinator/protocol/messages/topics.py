@@ -142,8 +142,12 @@ class LeaseChange(TypedDict, total=False):
     """
     void: int
     """If present: the job begins a new incarnation without a lease, so its earlier leases no longer prove
-    that it is dead.
+    that it is dead. Ignored if the witness has a lease with a higher serial number, unless this is
+    `ANY_LEASE`; older witnesses don't compare.
     """
+
+
+ANY_LEASE = 1
 
 
 class LeaseQuestion(JobQuestion, LeaseChange):
