@@ -35,14 +35,13 @@ def render(found: StatusOverview) -> bytes:
         tag("title", f"{headline} · cw-snapshot on {found.host}"),
         tag("style", STYLE),
     )
+    # Only the store knows of a runner on another machine.
+    runner = "on" if found.runner else "unknown" if found.store and not found.store.usable else "off"
     header = tag(
         "header",
         tag("p.dim", tag("b", "cw-snapshot"), f" on {found.host} · {utc_text(found.at)} UTC"),
         tag(f"h1.{level.name.lower()}", headline),
-        tag(
-            "p.dim",
-            f"{found.repository or 'no repository'} · policy runner {'on' if found.runner else 'off'}",
-        ),
+        tag("p.dim", f"{found.repository or 'no repository'} · policy runner {runner}"),
         tag("p.notice.watch", id="stale", hidden="", data_at=int(found.at)),
     )
     footer = tag(

@@ -50,7 +50,8 @@ _TLS_FAILURES = {
 class NoClusterError(CwError):
     """This command needs a cluster file, and none is configured.
 
-    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints a lab's.
+    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file. `cw-snapshot cluster init` begins a new cluster, and
+    `cw-snapshot lab up` prints a lab's file.
     """
 
     code = "no-cluster"
@@ -60,7 +61,7 @@ class NoClusterError(CwError):
 class NodeUnknownError(CwError):
     """The cluster has no node {node}; it has {nodes}.
 
-    Fix: name one of these.
+    Fix: name one of these. If the node was added later, copy the newer cluster file to this machine.
     """
 
     code = "node-unknown"

@@ -24,6 +24,16 @@ class NodesLeftOutError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class ClusterFileNotWrittenError(CwError):
+    """{path} was not written, because it would have mistakes.
+
+    Fix: correct the command's hosts and options, or what it keeps of an existing file.
+    """
+
+    code = "cluster-file-not-written"
+    exit_code = ExitCode.USAGE
+
+
 def write_cluster_file(
     path: Path,
     nodes: Mapping[str, str],
@@ -37,7 +47,8 @@ def write_cluster_file(
 
     :param etcd: HOST:PORT of its members.
     :param force: nodes of the existing file may be left out.
-    :raises ClusterFileError: the existing file or the new one has a mistake.
+    :raises ClusterFileError: the existing file can't be used.
+    :raises ClusterFileNotWrittenError: the new one would have a mistake.
     """
     document: dict[str, Any] = {
         "schema": SCHEMA,
@@ -61,8 +72,11 @@ def write_cluster_file(
         members = {"prefix": "/cw-snapshot", **document.get("store", {}).get("etcd", {}), "endpoints": etcd}
         document |= {"schema": STORE_SCHEMA, "store": {"etcd": members}}
     data = json.dumps(document, indent=1).encode() + b"\n"
-    if (written := ClusterFile.parse(data, path)).warnings:
-        raise ClusterFileError.listing(path, written.warnings)
+    try:
+        if (written := ClusterFile.parse(data, path)).warnings:
+            raise ClusterFileError.listing(path, written.warnings)
+    except ClusterFileError as error:
+        raise ClusterFileNotWrittenError(path=path, evidence=error.evidence) from error
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     write_private(path.resolve(), data, durable=True)
     return written

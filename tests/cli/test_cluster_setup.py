@@ -111,10 +111,22 @@ def test_bad_input_changes_nothing(cluster: Run, run: Run, etc: Path, tmp_path: 
         ("write", "a=127.0.0.1", "b=127.0.0.1"),
     ):
         assert cluster(*words).code == 2, words
+    refusal = cluster("write", NODES, "--spares", "gpu3").err
+    assert "cluster.json was not written" in refusal and "spares: 'gpu3' is not among" in refusal
     assert sorted(etc.rglob("*")) == before
     assert run("cluster", "issue", NODES, "--dir", str(tmp_path)).code == 6
     (tmp_path / "ca.pem").write_text("of another authority")
     assert run("cluster", "init", "--dir", str(tmp_path)).code == 3
+
+
+def test_the_ranges_that_write_prints_name_nodes_in_other_commands(cluster: Run, run: Run, etc: Path) -> None:
+    cluster("issue", NODES)
+    assert "nodes: gpu[01-03];" in cluster("write").out
+    words = ("cluster", "drain", "--json", "--cluster", str(etc / "cluster.json"))
+    assert list(json.loads(run(*words, "gpu03,gpu[01,02]").out)["drained"]) == ["gpu03", "gpu01", "gpu02"]
+    for nodes, why in (("gpu[01-", "brackets don't match"), ("gpu[01-02],gpu02", "gpu02 is named twice")):
+        refused = run(*words, nodes)
+        assert refused.code == 2 and why in refused.out + refused.err
 
 
 def test_writing_again_loses_nothing(cluster: Run, etc: Path) -> None:

@@ -68,6 +68,12 @@ def test_what_users_typed_stays_text(browser, tmp_path):
     browser.assert_quiet()
 
 
+@pytest.mark.parametrize(("usable", "said"), [(True, b"off"), (False, b"unknown")])
+def test_only_the_store_can_tell_that_no_runner_is_on(usable, said):
+    found = StatusOverview("vm", "", time.time(), False, [], [], store=StoreHealth(usable, ""))
+    assert b"policy runner " + said in render(found)
+
+
 def test_the_policy_would_stop_markup_that_got_through(browser, tmp_path):
     browser.open(page(tmp_path, "harmless"))
     violated = browser.run("""new Promise(done => {

@@ -180,14 +180,15 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
     if recover := rules.recover:
         left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
-        yield f"recovered after {causes}; {left} of {recover.tries} tries left"
+        yield f"would be recovered after {causes}; {left} of {recover.tries} tries left"
         if recover.lease:
             yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has one"
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
     if migrate := rules.migrate:
         left = migrations_left(state, migrate, now.ticks)
-        yield f"migrated on {', '.join(migrate.on)}; {left} of {migrate.per_hour} migrations left this hour"
+        signs = ", ".join(migrate.on)
+        yield f"would be migrated on {signs}; {left} of {migrate.per_hour} migrations left this hour"
     yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
 

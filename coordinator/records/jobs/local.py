@@ -56,9 +56,9 @@ class InvalidNameError(CwError):
 
 
 class JobNotFoundError(CwError):
-    """There is no job {job!r} on this node.
+    """There is no job {job!r}.
 
-    Fix: `cw-snapshot ps --all` lists them.
+    Fix: `cw-snapshot ps --all` lists the jobs that are known on this machine.
     """
 
     code = "job-not-found"
