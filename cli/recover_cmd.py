@@ -110,6 +110,7 @@ def recover_command(
     Until then nothing is changed. Any machine with the cluster file and the repository can run this.
     """
     with heavy_imports():
+        from cw_snapshot.coordinator.policy.jobs.documents import noted_outage
         from cw_snapshot.coordinator.recovery.recover import RecoverRequest, Recovery
         from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 
@@ -127,8 +128,9 @@ def recover_command(
     dead, failed = _nodes(assume_dead), _nodes(broken)
     for node in (*(spares or ()), *failed):
         cluster.address(node)
+    outage = noted_outage(context.settings, job)
     request = RecoverRequest(
-        job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan, if_idle
+        job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan, if_idle, outage
     )
     with TerminalProgress() as display:
         report = Recovery(request, context.settings, cluster, display, note).run()

@@ -296,12 +296,15 @@ def summary(folder: Path) -> dict[str, Any]:
         "recoverable": read_recoverable(folder) or None,
         "progress": at.get("nodes", {}),
         "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,
-        **_figures(record.get("kind"), record.get("result", {})),
+        **_figures(record.get("kind"), record.get("result", {}), record.get("waited_seconds")),
     }
 
 
-def _figures(kind: object, result: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the few fields of an operation's result that lists of operations show."""
+def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> dict[str, Any]:
+    """Return the few fields of an operation's result that lists of operations show.
+
+    :param waited: for how many seconds a policy had seen the job down when a recovery began.
+    """
     found: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
     found["pause_seconds"] = result.get("pause_seconds")
     if kind in ("migrate", "recover"):
@@ -310,6 +313,9 @@ def _figures(kind: object, result: Mapping[str, Any]) -> dict[str, Any]:
         found["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
     if result.get("recovered"):
         outage = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
+        if waited and result.get("death_timed_by") != "lease":  # survivors may have logged all the while
+            phases = result["phase_seconds"]
+            outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
         copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
         found["recovery"] = {"outage_seconds": outage, **copied}
     return found

@@ -109,6 +109,8 @@ class RecoverRequest:
     step_pattern: re.Pattern[str]
     plan_only: bool
     if_idle: bool = False
+    outage: tuple[str, float] | None = None
+    """A policy's note that the job is down: the incarnation's `started`, and since when."""
 
 
 class Recovery:
@@ -167,7 +169,10 @@ class Recovery:
         """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
         policy repeats them every few seconds.
         """
-        details = {"owner": owner_of(job), "snapshot": commit.snapshot, "lost_nodes": self._report.lost_nodes}
+        details: dict[str, object] = {"owner": owner_of(job), "snapshot": commit.snapshot}
+        details["lost_nodes"] = self._report.lost_nodes
+        if (outage := self._request.outage) and outage[0] == job.started:
+            details["waited_seconds"] = round(max(0.0, time.time() - outage[1]), 1)
         self._recording.enter_context(interruptible())
         self._op = op = self._recording.enter_context(
             operation(self._settings, "recover", job.id, details, nodes=job.nodes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import time
 
 import pytest
 
@@ -32,6 +33,7 @@ def test_another_machine_shows_an_outage_and_its_end(machines):
             runner.says("watching")
             a.lab.isolate("n2")
             (outage,) = eventually("the policy waits", lambda: [o for o in look() if o["by_policy"]], 90)
+            cut_off = time.monotonic()
             assert browser.each("h1") == ["1 job is down"]
             assert browser.each("main > :first-child h2") == ["train is down: n2 does not answer"]
             assert browser.each(".outage .figure b")[1] == "proof that n2 is dead"
@@ -44,7 +46,10 @@ def test_another_machine_shows_an_outage_and_its_end(machines):
             runner.stop()
 
         a.lab.kill("n2")
+        waited = time.monotonic() - cut_off
         a.engine.ok(*shlex.split(command)[1:])
+        operations = b.engine.ok("status", "--json").json["operations"]
+        assert [one["recovery"]["outage_seconds"] > waited for one in operations if one["recovery"]] == [True]
         assert not look()
         (recovered,) = browser.each("#recovered p")
         (line,) = (line for line in b.engine.ok("status").out.splitlines() if "-re" in line.split()[0])

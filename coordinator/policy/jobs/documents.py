@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.records.leader import check_term
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.errors import CwError
 
 SCHEDULES = "policy/jobs"
 HEALING = "policy/healing"
@@ -159,6 +160,16 @@ def cluster_documents(settings: Settings) -> StateDocuments:
     """Return, for reading, the documents of the jobs that were started with `--nodes`, and of prunes."""
     store = open_store(settings)
     return SharedDocuments(store) if store.shared else LocalDocuments(settings.state_dir)
+
+
+def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
+    """Return the `started` and `since` of the outage that a runner has noted for a job, if that can be read.
+    It spares a recovery the import of pydantic.
+    """
+    with suppress(CwError, LookupError, TypeError, ValueError):
+        outage = cluster_documents(settings).read(HEALING, job)["chart"]["outage"]
+        return str(outage["started"]), float(outage["since"])
+    return None
 
 
 def documents_in(place: Path | StateDocuments) -> StateDocuments:
