@@ -156,3 +156,5 @@ def ps_command(context: CommandContext, everything: bool) -> None:
                 note(printable(f"warning: {line}"))
     for reason in sorted(unknown):
         note(f"note: the state of jobs on nodes is unknown. {reason}")
+    if unknown and context.settings.cluster and not outage:
+        note("note: `cw-snapshot recover JOB --plan` shows how a job that has lost a node comes back")

@@ -50,32 +50,13 @@ def check_cluster(settings: Settings) -> list[Finding]:
         )
     if os.geteuid() == 0:
         findings += (store := check_store(settings))
-        if all(one.severity is not Severity.REFUSAL for one in store):
-            findings += check_membership(settings)
         listed = members.listing()
-        findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listed.problems]
+        if all(one.severity is not Severity.REFUSAL for one in store):  # or they would repeat it
+            findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listed.problems]
         out_of_service = [one.node for one in listed.nodes if one.off or one.drained]
         findings += check_nodes(cluster, settings.repository, out_of_service)
         findings += check_flows(settings.cluster)
     return findings
-
-
-def check_membership(settings: Settings) -> list[Finding]:
-    """Report the cluster file's mistakes, how it differs from the store, and unreadable node states."""
-    from cw_snapshot.coordinator.schedulers.membership import Membership
-
-    try:
-        members = Membership.of(settings)
-    except CwError as error:
-        return [_finding("cluster-nodes", Severity.REFUSAL, error)]
-    found = [Finding("cluster-nodes", Severity.WARNING, what) for what in members.listing().problems]
-    if members.file and (mistakes := members.file.warnings):
-        what, fix = (
-            f"the cluster file has {len(mistakes)} mistake(s)",
-            "`cw-snapshot cluster check` lists them",
-        )
-        found.append(Finding("cluster-nodes", Severity.WARNING, what, mistakes[0], fix))
-    return found
 
 
 def check_store(settings: Settings) -> list[Finding]:

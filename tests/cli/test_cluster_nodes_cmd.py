@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import patch
 from typing import Any
 
 import pytest
 
 from cw_snapshot.coordinator.cluster_file import SCHEMA, STORE_SCHEMA
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.diagnostics.settings_checks import check_membership
+from cw_snapshot.coordinator.diagnostics import cluster_checks, restored_flows
+from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, after_placement, spare_key
@@ -79,9 +81,12 @@ def test_all_machines_choose_from_the_published_spares(run: Run, tmp_path: Path,
     after_placement(two, ["a"])
     assert spare_for(two) == "c"
     assert "it adds d; it has the spares d, not c" in run("cluster", "nodes", *on(two)).err
-    assert [("it adds d" in one.what) for one in check_membership(two)] == [True] and not check_membership(
-        one
-    )
+    with (
+        patch.object(cluster_checks, "check_nodes", return_value=[]),
+        patch.object(restored_flows, "check_flows", return_value=[]),
+    ):
+        found = [[f.what for f in check_cluster(each) if f.code == "cluster-nodes"] for each in (one, two)]
+    assert [["it adds d" in what for what in each] for each in found] == [[], [True]]
     assert run("cluster", "publish", "--json", *on(two)).json["changes"][0] == "adds d"
     assert spare_for(two) == "d" and not Membership.of(two).listing().problems
     with pytest.raises(NoSparesError):
