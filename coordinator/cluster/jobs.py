@@ -305,6 +305,7 @@ def end(
     grace: timedelta,
     assume_dead: Collection[str] = (),
     epoch: int = 0,
+    must_answer: Callable[[], Sequence[str]] = tuple,
 ) -> list[tuple[str, wire.JobFacts]]:
     """Stop all trees of a job in parallel, including those that another machine started.
 
@@ -312,6 +313,8 @@ def end(
     :param grace: the time between SIGTERM and SIGKILL.
     :param assume_dead: nodes that need not answer. If one does, the job is stopped there too.
     :param epoch: trees that a later holder of the job has started are left alone; 0 to stop all.
+    :param must_answer: returns further nodes that may run a tree, such as a migration's targets. It is called
+        when the trees have ended, since no migration can begin after that.
     :return: each tree's node and final state.
     :raises JobMayRunError: a node does not answer; the others have stopped their trees.
     :raises JobBeingRestoredError: a restore is under way, so the job would run again in a moment.
@@ -327,14 +330,19 @@ def end(
         with cluster.connect([node for _, node in left]) as clients:
             ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace, epoch=epoch) for t, n in left})
         trees |= dict.fromkeys(_migrated_away(job, ends, reached))
-    silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
+    silent = {node: end.message for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
+    settled = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
+    for node in must_answer():
+        if node not in settled:
+            why = answers.get(node)
+            silent[node] = why.message if isinstance(why, CwError) else f"{node} has left the cluster"
     if silent:
         ended = dict.fromkeys(node for _, node in trees if node not in silent)
         raise JobMayRunError(
             job=job,
             ended=", ".join(ended) or "no node",
             silent=", ".join(silent),
-            evidence=[error.message for error in silent.values()],
+            evidence=list(silent.values()),
         )
     return [(node, facts) for (_, node), facts in answers_of(ends).items()]
 

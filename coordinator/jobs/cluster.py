@@ -141,14 +141,17 @@ class ClusterJobHandle(JobHandle):
         known, epoch, outage = None, 0, None
         try:
             if (known := self._records.find(self.id)) is not None:
-                if self._records.shared:  # others will trust `stopped`, so a migration's target must answer
+                if self._records.shared:
                     with suppress(MigrationUndecidedError):
                         known = current_record(self._records, known, self._cluster)
                 epoch = self._fence(known)
                 known = self._records.mark_stop_requested(known)
         except ClusterStoreUnreachableError as error:
             outage = error
-        trees = jobs.end(self.id, known.nodes if known else [], self._cluster, grace, assume_dead, epoch)
+        # Later commands will trust `stopped`, so the targets of an undecided migration must answer too.
+        needed = partial(jobs.nodes_that_may_run, self._records, known)
+        recorded = known.nodes if known else []
+        trees = jobs.end(self.id, recorded, self._cluster, grace, assume_dead, epoch, needed)
         if known is not None and not outage:
             try:
                 self._records.mark_stopped(known)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -25,13 +26,18 @@ from cw_snapshot.coordinator.cluster.jobs import (
     refuse_if_running,
     start,
 )
+from cw_snapshot.coordinator.cluster_store.directory import DirectoryStore
+from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.jobs.cluster import ClusterJobHandle
+from cw_snapshot.coordinator.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords, OpenMigration
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 
 
@@ -52,6 +58,10 @@ class Agent:
         if self.facts is None:
             raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
         return self.facts
+
+    def settle(self, operation: str, outcome: str | None) -> SimpleNamespace:
+        self.describe("")
+        return SimpleNamespace(verdict="")
 
     def end(self, job: str, tree: int, grace: timedelta, epoch: int = 0) -> wire.JobFacts:
         if self.facts is None:
@@ -139,6 +149,24 @@ def test_a_job_whose_nodes_are_dead_can_be_closed(tmp_path: Path) -> None:
     jobs.save(newer)
     jobs.mark_stopped(job)
     assert jobs.find("job") == newer
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_stop_needs_the_target_of_an_undecided_migration(
+    tmp_path: Path, request: pytest.FixtureRequest, shared: bool
+) -> None:
+    store = EtcdStore(request.getfixturevalue("etcd").config) if shared else DirectoryStore(tmp_path)
+    jobs, some = ClusterJobStore(tmp_path, lambda: store), cluster(n1=IDLE, n2=None, n3=None)
+    jobs.save(job := ClusterJob("job", 0, ["n1"], ["train"], "2026"))
+    jobs.save_migration(OpenMigration("move", "job", "n2", ["n1", "n2"], asdict(replace(job, nodes=["n2"]))))
+    environment = JobEnvironment(JobRecords(tmp_path, jobs), Settings(tmp_path), lambda: some, print)
+    handle = ClusterJobHandle("job", environment)
+    with pytest.raises(JobMayRunError, match=r"ended on n1\. It may still run on n2: "):
+        handle.stop(timedelta())
+    with pytest.raises(NodesMayRunJobError):
+        handle.refuse_if_running()
+    handle.stop(timedelta(), ["n2"])
+    handle.refuse_if_running()
 
 
 def test_a_dead_node_is_asked_once_although_a_recovery_ends_meanwhile(tmp_path: Path) -> None:
