@@ -164,7 +164,7 @@ def _drill(
     covers = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
     report.read_only = [place for place, cover in covers.items() if cover is MountProtection.READ_ONLY]
     enter_empty_network()
-    inside = replace(settings, state_dir=folder, repository=url)
+    inside = replace(settings, state_dir=folder, repository=url, cluster=None)  # and so no cluster store
     if is_of_cluster(commit):
         set_up_loopback([])
         stores, report.changed_files = restore_on_lab(commit, repository, inside)

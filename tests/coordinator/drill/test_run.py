@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import subprocess
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from cw_snapshot.coordinator.drill import run
 from cw_snapshot.coordinator.drill.isolation import paths_to_protect
 from cw_snapshot.coordinator.drill.progress_check import group_by_rank
 from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, check_free_memory, prefer_for_oom_kill
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
@@ -50,6 +53,23 @@ def test_a_drill_takes_no_memory_from_jobs(monkeypatch: pytest.MonkeyPatch) -> N
         prefer_for_oom_kill([process.pid])
         assert Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "1000\n"
         process.kill()
+
+
+@pytest.mark.parametrize("on_nodes", [False, True])
+def test_a_drill_restores_without_the_cluster_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_nodes: bool
+) -> None:
+    """That file may name a store, to which a restore publishes its operation."""
+    for name in ("check_free_memory", "prefer_for_oom_kill", "isolate_files", "enter_empty_network"):
+        monkeypatch.setattr(run, name, lambda *_: {})
+    monkeypatch.setattr(run, "set_up_loopback", lambda _: None)
+    monkeypatch.setattr(run, "is_of_cluster", lambda _: on_nodes)
+    monkeypatch.setattr(run, "restore_on_lab" if on_nodes else "_restore_here", restore := Mock())
+    restore.side_effect = InterruptedError
+    commit = Commit("a", "S", 0, datetime.now(UTC), ())
+    with pytest.raises(InterruptedError):
+        run._drill(commit, Mock(), Settings(tmp_path, cluster=tmp_path / "cluster.json"), timedelta(), Mock())
+    assert restore.call_args.args[2].cluster is None
 
 
 def test_processes_of_ranks() -> None:
