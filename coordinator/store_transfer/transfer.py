@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.cluster_jobs.shared import REBUILT_MARKS
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.lost_trees import reconstruct_job
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
@@ -222,14 +223,14 @@ class _Transfer:
         """Return whether the store's record is still the one that an import has rebuilt. The record of the
         machine that started the job is better: it also has the redirections of migrations.
         """
-        mark = self._store.get(f"rebuilt-jobs/{job.id}.json")
+        mark = self._store.get(f"{REBUILT_MARKS}/{job.id}.json")
         return mark is not None and mark.document == _mark(job)
 
     def _carry_out(self, job: str, decision: _Decision) -> None:
         if decision.action != KEPT:
             if self._importing:
                 mark = _mark(decision.right.job) if decision.action == REBUILT else None
-                self._store.update(f"rebuilt-jobs/{job}.json", lambda _: mark)
+                self._store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
             self._target.save(decision.right.job)
             if decision.right.migration:
                 self._target.save_migration(decision.right.migration)

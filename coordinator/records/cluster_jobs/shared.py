@@ -38,6 +38,8 @@ from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError
 
 _INDEX = "active-jobs"
+REBUILT_MARKS = "rebuilt-jobs"
+"""The folder in which `cluster import` marks the records that it has rebuilt."""
 _SWEEP = "job-expiry.json"
 _HOLDS: tuple[HoldKind, ...] = ("returning", "lock")
 _entries_of = cache(JobEntries)
@@ -120,6 +122,8 @@ class SharedJobDocuments(JobDocuments):
     def forget(self, job: str) -> None:
         self._write(job, lambda entry: replace(entry, documents={}))  # the rest goes with the last hold
         self.unlist(job, lambda: not self._read(job).documents)
+        with suppress(CwError), self._entries.reaching() as store:
+            store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: None)
 
     def changed_at(self, job: str) -> float:
         return self._read(job).changed

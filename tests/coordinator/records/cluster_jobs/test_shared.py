@@ -74,7 +74,7 @@ class Machine(EtcdStore):
             self._held.pop().close()
 
     def keys(self) -> list[str]:
-        folders = ("cluster-jobs", "active-jobs", "job-parts/j.parts")
+        folders = ("cluster-jobs", "active-jobs", "job-parts/j.parts", "rebuilt-jobs")
         return [key for folder in folders for key in self.list(folder)]
 
 
@@ -173,6 +173,7 @@ def test_nothing_is_left_of_a_refused_or_removed_job(a, b):
     assert a.keys() == []
     a.jobs.save(replace(JOB, former_addresses=addresses(random.Random(1), 2000)))  # noqa: S311
     assert (len(a.keys()), b.jobs.names()) == (3, ["j"])
+    a.put("rebuilt-jobs/j.json", {"incarnation": 0}, None)
     with b.jobs.restart_lock("j"), b.jobs.lock("j"):
         b.jobs.forget("j")
     assert a.keys() == a.jobs.active() == []
