@@ -1,7 +1,7 @@
 """Enters the pods' jobs that have started without the Kubernetes store into it.
 
 An upgrade gives a node the store while its jobs run. Without their records there, a notice could not save
-them. A job whose tree 0 runs on this node is the newest incarnation, so no other node need be asked.
+them. No other node is asked. If this one was declared dead, the job may have a successor, whose entries stay.
 """
 
 from __future__ import annotations
@@ -55,10 +55,15 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
             with shared.lock(job.id):
                 if not folder.find(job.id).runs:  # its next incarnation may have a record by now
                     return
-                shared.save(job)
-            hosts.replace(job.nodes, standby)
+                if (stored := shared.find(job.id)) is None or stored.started < job.started:
+                    shared.save(job)
+            nodes = job.nodes
         elif alone:
-            hosts.replace([node], standby)
+            nodes = [node]
+        else:
+            return
+        if not set(nodes) <= set(hosts.nodes):
+            hosts.replace([*hosts.nodes, *nodes], hosts.standby or standby)
     except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
         raise
     except CwError as error:
