@@ -255,6 +255,7 @@ class _Migration:
             if self._executor.store.cluster.shared:
                 plans = self._of_sources(migration_messages.PLAN)
                 self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
+            self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
             self._executor.stage("pause")
         elif phase is Phase.REBUILD:
             ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())

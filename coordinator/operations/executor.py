@@ -97,6 +97,10 @@ class Executor(ABC):
         self.settings = settings
         self.op: Operation | None = None
         self.begun = 0.0
+        self.check_holds: Callable[[], None] = lambda: None
+        """Raises HoldLostError if another job may have got a spare that the caller holds for this operation.
+        It may wait for the cluster's store, so it is never called in a pause.
+        """
         self._progress: ProgressSink = NoProgress()
 
     @contextmanager

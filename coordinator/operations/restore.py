@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
@@ -150,6 +151,9 @@ def _run_phases(
 ) -> OperationResult:
     def before(phase: Phase) -> None:
         executor.before_phase(phase)
+        if phase in (Phase.PLAN, Phase.FETCH, Phase.GO):
+            with suppress(ClusterStoreUnreachableError):  # an outage must not keep the job down
+                executor.check_holds()
         if phase is Phase.FETCH:
             placed.confirm()
         if phase is Phase.GO:

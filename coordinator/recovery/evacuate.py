@@ -112,6 +112,7 @@ def _destinations(
         plan_only=how.plan_only,
         if_idle=how.if_idle,
     )
+    site.check_holds = replacement.check_holds
     with ExitStack() as held:
         if named and plain:
             held.enter_context(replacement.hold_named(old, named))
@@ -135,6 +136,9 @@ def _restart(
     def on(nodes: list[str]) -> ClusterExecutor:
         return ClusterExecutor(site.store, site.settings, nodes, site.cluster)
 
+    on_spares = on([spares.get(node, node) for node in job.nodes])
+    on_spares.check_holds = site.check_holds
+    site.check_holds()
     begun = time.monotonic()
     jobs.update(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
     try:
@@ -146,7 +150,7 @@ def _restart(
         raise MigrationAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
     request = RestoreRequest(SnapshotRef(job.id, taken.snapshot), replaces=job)
     try:
-        restored = restore(request, on([spares.get(node, node) for node in job.nodes]), repository, progress)
+        restored = restore(request, on_spares, repository, progress)
     except CwError as error:
         evidence = [error.message, *error.evidence]
         try:

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.cluster.recoverable import RecoverySources, recovery_sources
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, witnesses_of
+from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import check_targets
@@ -76,6 +77,7 @@ if the take caught the job in the middle of writing a checkpoint file, that file
 """
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
+_TAKEN_OVER = ("hold-lost", "old-epoch")
 _RETURNS = ", by whose address the job knows it"
 _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
@@ -141,6 +143,7 @@ class Recovery:
         """
         self._recording = ExitStack()
         self._op: Operation | None = None
+        self._check_holds: Callable[[], None] = lambda: None
 
     def run(self) -> RecoverReport:
         """Recover the job, or in a dry run only plan the recovery, and return the report.
@@ -267,6 +270,7 @@ class Recovery:
                         raise
                     replacement.check_holds()  # the wait for a lease's end may have been long
                     self._phase("restore")
+                    self._check_holds = replacement.check_holds
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                 self._timer.time_redone(job, commit)
                 if restored:
@@ -409,6 +413,9 @@ class Recovery:
             try:
                 return commit, self._restore(found, commit, nodes, offered.repository)
             except CwError as error:
+                if error.code in _TAKEN_OVER and self._jobs.shared:  # the job may run again by now
+                    error.fix = HoldLostError(key=self._job).fix
+                    raise
                 its_fault = error.exit_code is ExitCode.INTEGRITY or error.code in _TRY_OLDER_SNAPSHOT
                 why = " ".join([error.message, *error.evidence[:1]])
                 damaged = its_fault and error.code != "files-differ" and commit not in tries
@@ -441,6 +448,7 @@ class Recovery:
             try:
                 self._note_trees(found.loss.job, chosen, nodes)
                 site = ClusterExecutor(self._store, self._settings, chosen, self._cluster)
+                site.check_holds = self._check_holds
                 return restore(request, site, repository, self._progress)
             except CwError as error:
                 if error.code in _NODE_DOES_NOT_FIT and chosen != list(nodes):

@@ -135,15 +135,17 @@ class NodeReplacement:
         :raises CwError: there are too few spares.
         """
         with ExitStack() as held:
+            failed = True
             try:
                 new = self._choose(old, named, found, held) if old else []
                 if named and new and not self._plan_only:
                     self._scheduler.claim(new)
                     self._granted |= dict.fromkeys(new)
                 yield dict(zip(old, new, strict=True))
+                failed = False
             finally:
                 if not self._plan_only:
-                    self._release(old, drain)
+                    self._release(old, drain, failed=failed)
 
     @contextmanager
     def hold_named(self, old: Sequence[str], named: Sequence[str]) -> Iterator[None]:
@@ -225,7 +227,7 @@ class NodeReplacement:
         now = survey_nodes(self._job.id, self._cluster, must_be_idle)
         return reserved | {node: now.why_not_idle(node) for node in must_be_idle if node not in now.idle}
 
-    def _release(self, old: Sequence[str], drain: str | None) -> None:
+    def _release(self, old: Sequence[str], drain: str | None, *, failed: bool) -> None:
         with self._errors_as_notes():
             used = [
                 *(self._jobs.find(self._job.id) or self._job).nodes,
@@ -235,10 +237,13 @@ class NodeReplacement:
                 with self._errors_as_notes():
                     # A recovery on another machine may use our spare, and leaves no trace in our records.
                     self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))
-            for node in old if self._granted else ():
-                if node not in used:
-                    with self._errors_as_notes():  # the next must still be drained
-                        self._scheduler.leave(node, drain)
+            left = [node for node in old if self._granted and node not in used]
+            if left and failed:  # if another command has moved the job, its old nodes are not ours to drain
+                self.check_holds()
+                self._jobs.confirm(self._job.id)
+            for node in left:
+                with self._errors_as_notes():  # the next must still be drained
+                    self._scheduler.leave(node, drain)
 
     @contextmanager
     def _errors_as_notes(self) -> Iterator[None]:

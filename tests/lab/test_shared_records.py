@@ -184,12 +184,13 @@ def test_a_run_that_wakes_up_starts_nothing(machines, successor):
     assert list(trees(a)) == (["n3"] if successor == "run" else [])
 
 
-def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines):
+@pytest.mark.parametrize("moment", ["call=End", "plan"])
+def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines, moment):
     a, b, _ = machines
     a.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *SLEEP)
     a.take(*PATIENT)
     a.lab.kill("n2")
-    words = ("command", "hang", "before", "call=End", "recover", "--json", "train", "--spares", "n3")
+    words = ("command", "hang", "before", moment, "recover", "--json", "train", "--spares", "n3")
     process = a.engine.other_process(
         [sys.executable, FAULTS, *words], env=a.engine.environment, stdout=subprocess.PIPE
     )
@@ -197,9 +198,25 @@ def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(ma
     wait_for_holds_to_end(a)
     b.engine.ok("run", "--job-id", "other", "--nodes", "n3", *SLEEP)
     process.send_signal(signal.SIGCONT)
-    assert json.loads(process.communicate(timeout=200)[0]).get("code") == "hold-lost"
+    printed = json.loads(process.communicate(timeout=200)[0])
+    assert printed.get("code") == "hold-lost"
+    assert not any(words in str(printed) for words in ("trees were ended", "tries again"))
     assert len(trees(a)["n3"]) == 1
     assert places(b.engine.ok("recover", "train", "--json").json) == ["n1", "n4"]
+
+
+def test_a_migration_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines):
+    a, b, _ = machines
+    a.engine.ok("run", "--job-id", "train", "--nodes", "n1", *SLEEP)
+    words = ("command", "hang", "before", "call=Describe", "migrate", "--json", "train", *PATIENT)
+    command = [sys.executable, FAULTS, *words, "--from", "n1", "--to", "n3"]
+    process = a.engine.other_process(command, env=a.engine.environment, stdout=subprocess.PIPE)
+    eventually("it is stopped", lambda: process.poll() is not None or stopped([process.pid]))
+    wait_for_holds_to_end(a)
+    b.engine.ok("run", "--job-id", "other", "--nodes", "n3", *SLEEP)
+    process.send_signal(signal.SIGCONT)
+    assert json.loads(process.communicate(timeout=200)[0]).get("code") == "hold-lost"
+    assert {node: len(pids) for node, pids in trees(a).items()} == {"n1": 1, "n3": 1}
 
 
 def test_the_silent_target_of_an_unrecorded_migration_may_run_the_job(machines):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster_file import SCHEMA
+from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord
@@ -84,6 +85,24 @@ def test_a_held_spare_is_passed_over_and_each_node_has_its_reason(nodes: Nodes) 
 def test_a_spare_is_asked_again_once_it_is_held(nodes: Nodes) -> None:
     earlier, nodes.busy = nodes.survey(), {"c"}
     assert nodes.chosen(ONE, found=earlier) == nodes.chosen(ONE, "cd", earlier) == "d"
+
+
+@pytest.mark.parametrize("lost", ["", "spare", "job"])
+def test_a_command_that_has_lost_a_hold_drains_nothing(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    def gone(*_: object) -> None:
+        raise HoldLostError(key=lost)
+
+    replacement = NodeReplacement(ONE, nodes.jobs, nodes.cluster, nodes.settings, [])
+    if lost:
+        monkeypatch.setattr(
+            *(replacement, "check_holds") if lost == "spare" else (nodes.jobs, "confirm"), gone
+        )
+    with suppress(BusyError), replacement.acquire(["a"], (), nodes.survey(), "fan"):
+        nodes.jobs.save(replace(ONE, incarnation=1, nodes=["d"]))
+        raise BusyError(job="one")
+    assert any(nodes.settings.state_dir.rglob("a.drain")) == (not lost)
 
 
 def test_a_named_node_may_run_other_jobs(nodes: Nodes) -> None:
