@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.guard import Guard, repair_job
-from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.kernel.net import conntrack, nft
 from cw_snapshot.snapshot.network import lock, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.work_folder import WorkFolder
@@ -24,6 +24,7 @@ from tests.mover import on
 pytestmark = pytest.mark.root
 _CLONE_NEWNET = 0x40000000
 _PORT = 7000
+_TCP_REPAIR = 19
 
 
 @pytest.fixture
@@ -97,6 +98,31 @@ def test_a_connection_from_before_is_not_redirected(listener: socket.socket) -> 
         peer.settimeout(30)
         sock.send(b"x")
         assert peer.recv(1) == b"x"
+
+
+@pytest.mark.parametrize("old", ["{}9", f"tcp {{}}9 {_PORT}"])
+@pytest.mark.parametrize("net", ["127.0.0.", "fd00::"])
+def test_a_connection_to_a_dead_node_misleads_no_later_one(
+    listener: socket.socket, net: str, old: str
+) -> None:
+    """Its tracked entry outlives it, and the next one may get its source port."""
+    for host in "1239" if ":" in net else "":
+        subprocess.run(["ip", "address", "add", f"{net}{host}/128", "dev", "lo", "nodad"], check=True)
+
+    def reached(targets: dict[str, str]) -> str:
+        old_addresses.reset(old_addresses.table_name("job"), targets)
+        source = (f"{net}1", 7001)
+        with socket.create_connection((f"{net}9", _PORT), 10, source) as sock, listener.accept()[0] as peer:
+            for end in (sock, peer):
+                end.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)  # closes without a packet
+            return peer.getsockname()[0].removeprefix("::ffff:")
+
+    old_addresses.install(old_addresses.table_name("neighbour"), {f"{net}8": f"{net}2"})  # keeps NAT on
+    with socket.create_connection((f"{net}1", _PORT), 10), listener.accept()[0]:
+        assert reached({old.format(net): f"{net}2"}) == f"{net}2"
+        assert reached({old.format(net): f"{net}3"}) == f"{net}3"
+        assert reached({}) == f"{net}9"
+        assert [ends[3] for ends, _ in conntrack.flows(socket.IPPROTO_TCP)] == [_PORT, _PORT]
 
 
 def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:

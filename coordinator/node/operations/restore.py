@@ -289,7 +289,7 @@ class RestoreParticipant(Participant):
         if self._request.addresses is not None:
             self._translated = True
             with self._network():
-                old_addresses.install(self._table, self._request.addresses.former)
+                old_addresses.reset(self._table, self._request.addresses.former)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0

@@ -106,17 +106,29 @@ def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Endpoi
 
     :raises ConntrackError: the kernel does not tell.
     """
-    if not ports or _tracked() == 0:
-        return []
-    try:
-        found = [_ends(t) for t in _tuples() if attributes(attributes(t)[_PORTS])[_PROTOCOL][0] == protocol]
-    except OSError as error:
-        raise ConntrackError(error.strerror) from error
+    found = [original for original, _ in flows(protocol)] if ports else []
     return [e for e in found if (str(e[0]), e[1]) in ports or (str(e[2]), e[3]) in ports]
 
 
-def _tuples() -> Iterator[bytes]:
-    """Yield the tuple of the original direction of every tracked flow."""
+def flows(protocol: int) -> list[tuple[Endpoints, Endpoints]]:
+    """Return the ends of every tracked flow's first packet before any NAT, and those of its replies.
+
+    :raises ConntrackError: the kernel does not tell.
+    """
+    if _tracked() == 0:
+        return []
+    try:
+        return [
+            (_ends(entry[_ORIGINAL]), _ends(entry[_REPLY]))
+            for entry in _entries()
+            if attributes(attributes(entry[_ORIGINAL])[_PORTS])[_PROTOCOL][0] == protocol
+        ]
+    except OSError as error:
+        raise ConntrackError(error.strerror) from error
+
+
+def _entries() -> Iterator[dict[int, bytes]]:
+    """Yield the attributes of every tracked flow."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
         sock.send(_HEADER.pack(_HEADER.size, _GET, REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
         data = b""
@@ -124,7 +136,7 @@ def _tuples() -> Iterator[bytes]:
             length, kind, *_ = _HEADER.unpack_from(data)
             if kind in (_DONE, _ERROR):
                 return
-            yield attributes(data[_HEADER.size : length])[_ORIGINAL]
+            yield attributes(data[_HEADER.size : length])
             data = data[length:]
 
 

@@ -89,6 +89,14 @@ def tables() -> list[tuple[str, str]]:
     return [(row[1], row[2]) for row in rows if len(row) >= 3 and row[0] == "table"]
 
 
+def chain_rules(family: str, table: str, chain: str) -> str:
+    """Return a chain as nft lists it; "" if there is none."""
+    try:
+        return _run(f"list chain {family} {table} {chain}\n")
+    except NftError:
+        return ""
+
+
 def _run(commands: str) -> str:
     try:
         done = subprocess.run(

@@ -13,6 +13,8 @@ that were redirected, it would have the same addresses and ports as the restored
 from __future__ import annotations
 
 import ipaddress
+import re
+import socket
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Literal
@@ -113,6 +115,8 @@ def rules(name: str, targets: Mapping[str, str]) -> str:
 
 
 _PREFIX = "cw-snapshot-"
+_REDIRECTION = re.compile(r"daddr (\S+) .*dnat (?:ip6? )?to (\S+)")
+"""The old and the new address in one of those rules, as nft lists it."""
 
 
 def table_name(job: str) -> str:
@@ -147,9 +151,28 @@ def install(name: str, targets: Mapping[str, str]) -> None:
         raise TranslationFailedError(why=error) from error
 
 
+def reset(name: str, targets: Mapping[str, str]) -> None:
+    """Like :func:`install`, for when the trees that used the present table have ended. Also forget the TCP
+    connections that it has redirected and the new one would not.
+
+    The kernel tracks a connection to a dead node for minutes or days. A new one that happened to get the same
+    source port would inherit its NAT, and go to that node.
+    """
+    listed = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
+    install(name, targets)
+    if before := set(_REDIRECTION.findall(listed)):
+        with suppress(conntrack.ConntrackError):  # only a rare connection is at stake
+            conntrack.forget(
+                ends
+                for ends, (real, *_) in conntrack.flows(socket.IPPROTO_TCP)
+                if (dialled := str(ends[2]), str(real)) in before
+                and targets.get(f"tcp {dialled} {ends[3]}", targets.get(dialled)) != str(real)
+            )
+
+
 def remove(name: str) -> None:
     """Delete the nftables table that redirects a job's old addresses, if there is one."""
-    install(name, {})
+    reset(name, {})
 
 
 def exempt_port(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
