@@ -28,8 +28,13 @@ SLOW = 0.02
 received: dict[str, int] = {}
 
 
+def say(line: str) -> None:
+    """Print a line in one write. Unbuffered, `print` writes word by word, and the ranks' lines would mix."""
+    os.write(1, f"{line}\n".encode())
+
+
 def fail(why: str) -> None:
-    print(f"ERROR rank {RANK}: {why}", flush=True)
+    say(f"ERROR rank {RANK}: {why}")
     os._exit(1)
 
 
@@ -131,7 +136,7 @@ def main() -> None:
         threading.Thread(target=listen, daemon=True).start()
         threading.Thread(target=echo, args=(udp,), daemon=True).start()
     else:
-        print(rank, "asks", os.environ["MASTER_ADDR"], flush=True)
+        say(f"{rank} asks {os.environ['MASTER_ADDR']}")
         while not reached():
             time.sleep(0.05)
         udp.connect((os.environ["MASTER_ADDR"], PORT))
@@ -141,7 +146,7 @@ def main() -> None:
     while True:
         time.sleep(0.2)
         for name, count in list(received.items()):
-            print(rank, name, count, flush=True)
+            say(f"{rank} {name} {count}")
         wanted = {path.name.partition(".")[2] for path in folder.glob("dial.*")}
         for name in sorted(wanted - dialled) if rank == "1" else []:
             guarded(dial)(name)
