@@ -65,10 +65,11 @@ def plan(deaths: int, seed: int) -> list[Death]:
 
 def jumps_ahead(marks: Path) -> list[str]:
     """The evidence that two copies of a rank have run at once; see redial.py."""
-    found = []
+    found, begun = [], time.time_ns()
     for entry in os.scandir(marks):
         rank, number, _ = entry.name.split(".")
-        found.append((rank, entry.stat(follow_symlinks=False).st_mtime_ns, int(number)))
+        if (at := entry.stat(follow_symlinks=False).st_mtime_ns) < begun:  # a listing may skip newer ones
+            found.append((rank, at, int(number)))
     return [
         f"rank {rank}: {before} is followed by {number} at {at / 1e9:.1f}"
         for (last, _, before), (rank, at, number) in pairwise(sorted(found))

@@ -175,7 +175,7 @@ def test_the_commanding_node_dies_and_then_two_at_once(engine, make_lab, monkeyp
     cluster.lab.kill("n1")
     engine.state.rename(engine.folder / "lost with n1")
     report = recover(cluster, "--to", "n2")
-    assert places(report) == ["n2", "n3"]
+    assert places(report) == ["n3", "n2"]  # tree 1 has started on n2
     assert any(tree["source_bytes"]["store"] for tree in report["trees"]) == (cache == "0")
 
     cluster.lab.kill("n2")
