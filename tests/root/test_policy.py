@@ -184,6 +184,8 @@ def test_it_stands_for_the_job(engine: Engine) -> None:
     with engine.start(*words, stdout=subprocess.PIPE, text=True) as ended:
         eventually("it goes on", lambda: engine.store.find("counter").record.incarnation == 1)
         engine.wait_lines("counter", 3)
+        # The job runs a moment before the command has finished the restore.
+        eventually("it catches SIGTERM", lambda: int(procfs.status(ended.pid)["SigCgt"], 16) >> 14 & 1)
         ended.terminate()
         out += ended.communicate(timeout=60)[0].splitlines()
     assert ended.returncode == 4
