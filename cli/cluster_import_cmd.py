@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.store_transfer.transfer import TransferStep
+    from cw_snapshot.coordinator.store_transfer.transfer import TransferResult
 
 MEANINGS = {
     ExitCode.REFUSED: "some records failed, and the others were copied",
@@ -41,7 +41,7 @@ def import_command(context: CommandContext, plan: bool) -> int:
     return run_transfer(context, "import", import_records(context.settings, plan_only=plan), plan=plan)
 
 
-def run_transfer(context: CommandContext, name: str, steps: Iterable[TransferStep], *, plan: bool) -> int:
+def run_transfer(context: CommandContext, name: str, steps: Iterable[TransferResult], *, plan: bool) -> int:
     """Carry out an import or export, print its steps, and return the exit status."""
     if plan:
         done = list(steps)

@@ -29,7 +29,11 @@ from cw_snapshot.coordinator.inspect.risk import (
 )
 from cw_snapshot.coordinator.open_repository import repository_name
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
-from cw_snapshot.coordinator.policy.jobs.documents import LocalDocuments, StateDocuments, cluster_documents
+from cw_snapshot.coordinator.policy.jobs.documents import (
+    LocalPolicyState,
+    PolicyStateStorage,
+    cluster_documents,
+)
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -132,7 +136,7 @@ class _OverviewReader:
     def _read_records(self, *, on_nodes: bool = True) -> _OverviewReader:
         settings, shared = self._settings, open_store(self._settings)
         self._health = shared.health() if shared.shared else None
-        store, own = JobRecords.of(settings), LocalDocuments(settings.state_dir)
+        store, own = JobRecords.of(settings), LocalPolicyState(settings.state_dir)
         documents = cluster_documents(settings) if self._store_usable else None
         if shared.shared:
             self._leader = False
@@ -159,7 +163,7 @@ class _OverviewReader:
     def _store_usable(self) -> bool:
         return self._health is None or self._health.usable
 
-    def _policy_state(self, job: JobOverview, documents: StateDocuments) -> None:
+    def _policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
         job.stats = read_stats(documents, job.id)
         self._begun.setdefault(job.stats.newest, float(job.stats.newest_at))
         if any(job.id == record.id and not record.stop_asked for record in self._on_nodes):

@@ -22,7 +22,11 @@ from cw_snapshot.coordinator.cluster_store.interface import (
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import rules_of
-from cw_snapshot.coordinator.policy.jobs.documents import LocalDocuments, SharedDocuments, StateDocuments
+from cw_snapshot.coordinator.policy.jobs.documents import (
+    LocalPolicyState,
+    PolicyStateStorage,
+    SharedPolicyState,
+)
 from cw_snapshot.coordinator.records.leader import HOLD, KEY
 from cw_snapshot.coordinator.records.operation_records import host
 from cw_snapshot.coordinator.settings import Settings
@@ -58,7 +62,7 @@ class Election:
     def __init__(self, settings: Settings, log: Callable[[str], None]) -> None:
         self._settings, self._log = settings, log
         self._who = f"{host()}, pid {os.getpid()}"
-        self._local = LocalDocuments(settings.state_dir)
+        self._local = LocalPolicyState(settings.state_dir)
         self._term_file = settings.state_dir / "policy" / "term.json"
         """Has the term while this state directory's runner leads. With it, a leader that is restarted while
         the store is away goes on taking.
@@ -67,7 +71,7 @@ class Election:
         self._hold: ExitStack | None = None
         self._policy, self._heals, self._cleaned = "", False, False
         self.status = ElectionStatus()
-        self.documents: StateDocuments | None = self._local
+        self.documents: PolicyStateStorage | None = self._local
         """The saved state of the jobs on several nodes and of prunes; None unless this runner serves them. It
         is a new object in each term.
         """
@@ -141,8 +145,8 @@ class Election:
 
     def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
         documents = self.documents
-        if not (isinstance(documents, SharedDocuments) and document.get("term") == documents.term):
-            documents, self._cleaned = SharedDocuments(store, uuid4().hex), False
+        if not (isinstance(documents, SharedPolicyState) and document.get("term") == documents.term):
+            documents, self._cleaned = SharedPolicyState(store, uuid4().hex), False
         wanted = {"schema": SCHEMA, "term": documents.term, "who": self._who, "policy": self._policy}
         if wanted != document:
             store.put(KEY, wanted, version)
@@ -177,8 +181,8 @@ class Election:
             self.documents = None
         elif self.documents is None and self._store:
             with suppress(StateDamagedError, KeyError, TypeError):
-                self.documents = SharedDocuments(self._store, str(read_json(self._term_file)["term"]))
-        if isinstance(self.documents, SharedDocuments) and isinstance(error, ClusterStoreUnreachableError):
+                self.documents = SharedPolicyState(self._store, str(read_json(self._term_file)["term"]))
+        if isinstance(self.documents, SharedPolicyState) and isinstance(error, ClusterStoreUnreachableError):
             self.documents.away = error
         if self.status.away:
             return

@@ -33,7 +33,7 @@ from cw_snapshot.coordinator.policy.config.rules import (
 )
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.healer import Healer
-from cw_snapshot.coordinator.policy.jobs.documents import StateDocuments
+from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -379,7 +379,7 @@ class PolicyRunner:
             self._tables[PolicyTask.TAKE].take_now(name, self.deps.now())
         self._pod_notices = notices
 
-    def _load_state(self, job: str, documents: StateDocuments, now: Instant) -> None:
+    def _load_state(self, job: str, documents: PolicyStateStorage, now: Instant) -> None:
         if job not in self._job_states or self._saved_in[job].documents is not documents:
             self._saved_in[job] = StateStore(documents, self.deps.state_store.boot)
             self._job_states[job] = self._saved_in[job].load(job, now)

@@ -59,7 +59,7 @@ class NoFittingRecordError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class TransferStep:
+class TransferResult:
     """What was done, or would be done, about one job, policy state or node."""
 
     kind: str
@@ -70,7 +70,7 @@ class TransferStep:
     detail: str = ""
 
 
-def import_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferStep]:
+def import_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferResult]:
     """Move this machine's records into the cluster's store, and yield each step. A record that fails does
     not stop the others. Nodes need not answer.
 
@@ -81,7 +81,7 @@ def import_records(settings: Settings, *, plan_only: bool = False) -> Iterator[T
     return _Transfer(settings, importing=True, plan_only=plan_only).run()
 
 
-def export_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferStep]:
+def export_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferResult]:
     """Copy the store's records into this machine's state directory, and yield each step.
 
     :raises NoClusterStoreError, ClusterStoreUnreachableError:
@@ -112,7 +112,7 @@ class _Transfer:
         )
         self._source, self._target = (self._local, self._shared) if importing else (self._shared, self._local)
 
-    def run(self) -> Iterator[TransferStep]:
+    def run(self) -> Iterator[TransferResult]:
         self._shared.listed()
         offered = set(self._source.names())
         if error := self._shared.outage():
@@ -138,7 +138,7 @@ class _Transfer:
         """The source's jobs that are not known to have ended."""
         return {job.id for job in self._source.active()}
 
-    def _job(self, job: str, *, offered: bool) -> Iterator[TransferStep]:
+    def _job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
         if (decision := self._decide(job)) is None or (decision.action == KEPT and not offered):
             return
         with ExitStack() as held:
@@ -154,7 +154,7 @@ class _Transfer:
                 yield from self._policy_state(job)
             if not self._plan_only:
                 self._carry_out(job, decision)
-        yield TransferStep("job", job, decision.action, decision.detail)
+        yield TransferResult("job", job, decision.action, decision.detail)
 
     def _decide(self, job: str) -> _Decision | None:
         """Compare a job's records with the nodes. Return None if it is no job on nodes."""
@@ -241,7 +241,7 @@ class _Transfer:
         for suffix in ("json", "move") if self._importing else ():
             _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
 
-    def _drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferStep]:
+    def _drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
         file = membership.marks.folder / f"{node}.drain"
         action = KEPT if file.exists() and not self._importing else COPIED
         if self._importing and not self._plan_only:
@@ -249,13 +249,13 @@ class _Transfer:
             _set_aside(file)
         elif not self._plan_only:
             membership.marks.drain(node, reason)
-        yield TransferStep("drain", node, action, reason)
+        yield TransferResult("drain", node, action, reason)
 
-    def _policy_state(self, job: str) -> Iterator[TransferStep]:
+    def _policy_state(self, job: str) -> Iterator[TransferResult]:
         for kind, folder in (("schedule", SCHEDULES), ("healing", HEALING)):
             yield from _isolated(kind, job, partial(self._copy_if_newer, kind, job, f"{folder}/{job}.json"))
 
-    def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferStep]:
+    def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferResult]:
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
         if (offered := source.get(key)) is None:
@@ -264,7 +264,7 @@ class _Transfer:
         if present is None or present.document["wall"] < offered.document["wall"]:
             if not self._plan_only:
                 target.put(key, offered.document, present.version if present else None)
-            yield TransferStep(kind, job, COPIED)
+            yield TransferResult(kind, job, COPIED)
 
 
 def _read(records: ClusterJobStore, job: str) -> RecordedJob | None:
@@ -283,13 +283,15 @@ def _mark(job: ClusterJob) -> dict[str, Any]:
     return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 
 
-def _isolated(kind: str, name: str, steps: Callable[[], Iterator[TransferStep]]) -> Iterator[TransferStep]:
+def _isolated(
+    kind: str, name: str, steps: Callable[[], Iterator[TransferResult]]
+) -> Iterator[TransferResult]:
     """Yield the steps about one record, and its error as a last one. An outage of the store is raised."""
     try:
         yield from steps()
     except ClusterStoreUnreachableError:
         raise
     except CwError as error:
-        yield TransferStep(kind, name, FAILED, " ".join(f"{error.message} Fix: {error.fix}".split()))
+        yield TransferResult(kind, name, FAILED, " ".join(f"{error.message} Fix: {error.fix}".split()))
     except (OSError, LookupError, TypeError, ValueError) as error:  # a damaged record may have any shape
-        yield TransferStep(kind, name, FAILED, f"{type(error).__name__}: {error}")
+        yield TransferResult(kind, name, FAILED, f"{type(error).__name__}: {error}")

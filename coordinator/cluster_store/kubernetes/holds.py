@@ -66,7 +66,7 @@ class _LeaseHold:
             raise HoldLostError(key=self.key)
 
 
-class LeaseHolds:
+class KubernetesHolds:
     """The holds of a namespace. Meeting a dead process's hold takes up to TERM, once."""
 
     def __init__(self, leases: NamespacedObjects) -> None:

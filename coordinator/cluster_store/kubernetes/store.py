@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.cluster_store.interface import (
     readable_documents,
     this_process,
 )
-from cw_snapshot.coordinator.cluster_store.kubernetes.holds import LeaseHolds
+from cw_snapshot.coordinator.cluster_store.kubernetes.holds import KubernetesHolds
 from cw_snapshot.coordinator.cluster_store.kubernetes.objects import (
     KubernetesObject,
     NamespacedObjects,
@@ -54,7 +54,7 @@ class KubernetesStore(ClusterStore):
         self.api = api
         self._documents = NamespacedObjects(api, namespace, "ConfigMap")
         self._leases = NamespacedObjects(api, namespace, "Lease")
-        self._holds = LeaseHolds(self._leases)
+        self._holds = KubernetesHolds(self._leases)
         self.name = self._documents.store
 
     @classmethod

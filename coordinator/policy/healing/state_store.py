@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
-from cw_snapshot.coordinator.policy.jobs.documents import HEALING, StateDocuments, documents_in
+from cw_snapshot.coordinator.policy.jobs.documents import HEALING, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.state import StateDamagedError
 
@@ -33,7 +33,7 @@ class HealingStateStore:
         or machine are converted with the help of the wall clock.
     """
 
-    def __init__(self, place: Path | StateDocuments, boot: str) -> None:
+    def __init__(self, place: Path | PolicyStateStorage, boot: str) -> None:
         self.documents, self.boot = documents_in(place), boot
 
     def load_all(self, now: Instant) -> dict[str, HealingState]:

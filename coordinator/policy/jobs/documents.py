@@ -27,7 +27,7 @@ HEALING = "policy/healing"
 _KEPT = timedelta(days=180)
 
 
-class StateDocuments(ABC):
+class PolicyStateStorage(ABC):
     """One JSON document for each job, in the folders `SCHEDULES` and `HEALING`."""
 
     term = ""
@@ -64,7 +64,7 @@ class StateDocuments(ABC):
         """Raise NotLeaderError if another runner is known to lead. Passes while the store is away."""
 
 
-class LocalDocuments(StateDocuments):
+class LocalPolicyState(PolicyStateStorage):
     """The files of a state directory, which only its own runner writes."""
 
     def __init__(self, state_dir: Path) -> None:
@@ -96,7 +96,7 @@ class LocalDocuments(StateDocuments):
         pass
 
 
-class SharedDocuments(StateDocuments):
+class SharedPolicyState(PolicyStateStorage):
     """The documents in a cluster's store, which only the leader of the runners writes."""
 
     def __init__(self, store: ClusterStore, term: str = "") -> None:
@@ -156,10 +156,10 @@ class SharedDocuments(StateDocuments):
             check_term(self._store, self.term)
 
 
-def cluster_documents(settings: Settings) -> StateDocuments:
+def cluster_documents(settings: Settings) -> PolicyStateStorage:
     """Return, for reading, the documents of the jobs that were started with `--nodes`, and of prunes."""
     store = open_store(settings)
-    return SharedDocuments(store) if store.shared else LocalDocuments(settings.state_dir)
+    return SharedPolicyState(store) if store.shared else LocalPolicyState(settings.state_dir)
 
 
 def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
@@ -172,6 +172,6 @@ def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
     return None
 
 
-def documents_in(place: Path | StateDocuments) -> StateDocuments:
+def documents_in(place: Path | PolicyStateStorage) -> PolicyStateStorage:
     """Return `place`, or if that is a state directory, its documents."""
-    return LocalDocuments(place) if isinstance(place, Path) else place
+    return LocalPolicyState(place) if isinstance(place, Path) else place

@@ -20,7 +20,7 @@ from pydantic import ConfigDict, TypeAdapter
 
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.rules import TakeTimes
-from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, StateDocuments, documents_in
+from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
@@ -144,7 +144,7 @@ ignored.
 """
 
 
-def read_stats(place: Path | StateDocuments, job: str) -> JobStats:
+def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
     """Read the policy runner's statistics of a job's takes, verifications and drills. They are empty if no
     runner has watched the job.
 
@@ -197,7 +197,7 @@ class StateStore:
     :param place: a state directory, or the documents of a cluster.
     """
 
-    def __init__(self, place: Path | StateDocuments, boot: str) -> None:
+    def __init__(self, place: Path | PolicyStateStorage, boot: str) -> None:
         self.documents = documents_in(place)
         self.boot = boot
         """The kernel's current boot id. It is saved with each job's state: after a reboot, or on another
