@@ -27,6 +27,10 @@ _CHOSEN = pytest.StashKey[Variant]()
 # Tests stay away from this machine's syslog and agent.
 os.environ |= {"CW_SNAPSHOT_AUDIT_SOCKET": "", "CW_SNAPSHOT_SOCKET": "/nonexistent/agent.sock"}
 
+# Many images set this. With it `print` writes a line and its end apart, and ranks that share a log mix
+# their lines.
+os.environ.pop("PYTHONUNBUFFERED", None)
+
 # A busy machine is slow, and that is no fault of what is tested.
 settings.register_profile("unhurried", parent=settings(), deadline=None)
 settings.load_profile("unhurried")
