@@ -26,7 +26,7 @@ def test_a_job_comes_back_on_other_nodes(cluster: Cluster, undisturbed: Losses) 
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     report = cluster.take()
     assert report["nodes"] == ["n1", "n2"]
-    assert report["pause_seconds"] < 5
+    assert 0 < report["pause_seconds"] < report["durable_seconds"]
     cluster.wait_steps(5)
     running = cluster.engine.run("restore", "latest:train", "--nodes", "n3,n4", "--json")
     assert running.code == 3

@@ -25,7 +25,7 @@ def test_goes_on_after_the_take_and_comes_back_where_it_was(engine: Engine) -> N
     engine.counter()
     report = engine.take("counter")
     assert report["schema"] == "cw-snapshot/take/1"
-    assert 0 < report["pause_seconds"] < 1
+    assert 0 < report["pause_seconds"] < report["durable_seconds"]
     lines = engine.wait_lines("counter", 20)
     assert lines == [str(n) for n in range(len(lines))], "the job must not notice"
     engine.stop("counter")
