@@ -1,0 +1,18 @@
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: cw-snapshot-healing}
+rules:
+  # Taking a pod out of its Job and putting it back, finding the pod that the Job makes, deleting the old one.
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch, delete]}
+  # Cordoning the old pod's node.
+  - {apiGroups: [""], resources: [nodes], verbs: [patch]}
+  # Whether the Job would make a pod, and another node could mount its volumes.
+  - {apiGroups: [batch], resources: [jobs], verbs: [get]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: cw-snapshot-healing}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cw-snapshot-healing}
+subjects: [{kind: ServiceAccount, name: agent, namespace: cw-snapshot}]
