@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -23,7 +23,8 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
-from cw_snapshot.snapshot.network import lock
+from cw_snapshot.snapshot.network import lock, netns
+from cw_snapshot.snapshot.network.translation.route_records import top_process
 
 _POLL = 0.0005
 _EXIT = timedelta(minutes=2)
@@ -109,6 +110,8 @@ class PausedTree:
     """The user as whom the tree's unix sockets are bound and renamed on a migration's target; None
     for root.
     """
+    network: int = 0
+    """The inode of the network namespace that has :attr:`table`; 0 for ours."""
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
@@ -119,7 +122,7 @@ class PausedTree:
         """
         deadline, processes, pid = time.monotonic() + limit.total_seconds(), [], tree.root.pid
         try:
-            parent = procfs.read_stat(procfs.read_stat(pid).ppid)
+            top, network = procfs.read_stat(top_process(pid)), procfs.namespace(pid, "net")
             for pid in (member.pid for member in tree.living):
                 for tid in procfs.thread_ids(pid):
                     while not _is_off_cpu(pid, tid):
@@ -133,8 +136,8 @@ class PausedTree:
                 )
         except (ProcessGoneError, FileNotFoundError, ProcessLookupError) as error:
             raise TreeDisturbedError(pid=pid) from error
-        init = parent.pid if parent.comm == "cw-init" else 0
-        return cls(procfs.boot_id(), init, parent.starttime, tuple(processes), table)
+        init = 0 if top.pid == tree.root.pid else top.pid
+        return cls(procfs.boot_id(), init, top.starttime, tuple(processes), table, network=network)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -155,7 +158,23 @@ class PausedTree:
             tuple(data["sockets"]),
             made,
             Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
+            data.get("network", 0),
         )
+
+    @property
+    def top(self) -> int:
+        """The pid of the tree's cw-init, or of its root if it has none; 0 once that process is gone."""
+        process = PausedProcess(self.init, self.init_starttime) if self.init else self.processes[0]
+        return process.pid if self._same_boot() and process.state() != "X" else 0
+
+    @contextmanager
+    def _at_table(self) -> Iterator[bool]:
+        """Enter the tree's network namespace, and yield whether it may have :attr:`table`."""
+        if not (self.table and self.network):
+            yield bool(self.table)
+            return
+        with netns.network_numbered(self.network, (p.pid for p in self.processes)) as found:
+            yield found
 
     def _same_boot(self) -> bool:
         return self.boot == procfs.boot_id()
@@ -181,8 +200,9 @@ class PausedTree:
         the packets of its connections.
         """
         file_changes.publish_sockets(self.sockets, self.owner)
-        if self.table:
-            lock.release(self.table)
+        with self._at_table() as locked:
+            if locked:
+                lock.release(self.table)
 
     def resume(self) -> None:
         """Send SIGCONT to the tree's processes, children first."""
@@ -205,22 +225,26 @@ class PausedTree:
         :raises TreeLingersError: a process has not exited in time; call again later.
         """
         if self._same_boot():
-            if self.table:
-                lock.close_silently(self.table, [p.pid for p in self.processes if p.state() not in "ZX"])
-            # cw-init first, or it would record that the job has ended.
-            doomed = [PausedProcess(self.init, self.init_starttime), *self.processes]
-            for process in doomed:
-                process.send(signal.SIGKILL)
-            deadline = time.monotonic() + limit.total_seconds()
-            for process in doomed:
-                while process.state() not in "ZX":
-                    if time.monotonic() > deadline:
-                        raise TreeLingersError(pid=process.pid)
-                    time.sleep(10 * _POLL)
-            if self.table:
-                lock.release(self.table)
+            with self._at_table() as locked:
+                if locked:
+                    lock.close_silently(self.table, [p.pid for p in self.processes if p.state() not in "ZX"])
+                self._kill(limit)
+                if locked:
+                    lock.release(self.table)
         file_changes.drop_sockets(self.sockets, self.owner)
         file_changes.undo(self.made)
+
+    def _kill(self, limit: timedelta) -> None:
+        # cw-init first, or it would record that the job has ended.
+        doomed = [PausedProcess(self.init, self.init_starttime), *self.processes]
+        for process in doomed:
+            process.send(signal.SIGKILL)
+        deadline = time.monotonic() + limit.total_seconds()
+        for process in doomed:
+            while process.state() not in "ZX":
+                if time.monotonic() > deadline:
+                    raise TreeLingersError(pid=process.pid)
+                time.sleep(10 * _POLL)
 
     def undo_file_changes(self) -> bool:
         """Remove the files and socket folders that a migration's target created for this tree, when the

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
@@ -25,6 +27,34 @@ def network_of(pid: int) -> Iterator[None]:
         raise ProcessGoneError(pid=pid) from error
     with space, network_at(PROC / f"self/fd/{space.fileno()}"):
         yield
+
+
+@contextmanager
+def network_numbered(inode: int, likely: Iterable[int]) -> Iterator[bool]:
+    """Put the calling thread into the network namespace with this inode, and yield whether it still has a
+    process. It serves those who clean up after a tree, which may have ended while its container lives on.
+
+    :param likely: the pids to try before all others.
+    """
+    with ExitStack() as held:
+        if space := _open_numbered(inode, likely):
+            held.enter_context(network_at(PROC / f"self/fd/{held.enter_context(space).fileno()}"))
+        yield space is not None
+
+
+def _open_numbered(inode: int, likely: Iterable[int]) -> BinaryIO | None:
+    def candidates() -> Iterator[str]:
+        yield "thread-self"
+        yield from map(str, likely)
+        yield from (entry.name for entry in PROC.iterdir() if entry.name.isdecimal())
+
+    for name in candidates():
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            space = (PROC / name / "ns/net").open("rb")
+            if os.fstat(space.fileno()).st_ino == inode:
+                return space
+            space.close()
+    return None
 
 
 def network_at(path: Path) -> AbstractContextManager[None]:

@@ -6,7 +6,7 @@ import fcntl
 import logging
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +14,7 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
-from cw_snapshot.snapshot.network import socket_peers
+from cw_snapshot.snapshot.network import netns, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges, RouteRecord
@@ -34,16 +34,17 @@ class RoutesFailedError(CwError):
 
 class TreeRoutes:
     """Updates, during a migration, the nftables rules that send one tree's packets to its peers' new
-    addresses. Any process in the tree's network namespace may call any method, repeatedly.
+    addresses. The rules are in the tree's network namespace. Any process of the node may call any method,
+    repeatedly.
 
     The methods' argument `routes` holds the changes to those rules that the coordinator has computed. Every
     method may raise :class:`RoutesFailedError`, and does nothing once the tree has ended.
 
-    :param init: pid of the tree's cw-init.
+    :param top: pid of the tree's cw-init, or of its root if it has none (:func:`route_records.top_process`).
     """
 
-    def __init__(self, job: str, tree: int, init: int) -> None:
-        self.job, self.tree, self._init = job, tree, init
+    def __init__(self, job: str, tree: int, top: int) -> None:
+        self.job, self.tree, self._top = job, tree, top
         self._ended: set[tuple[str, int]] = set()
         """The (address, TCP port) pairs to which new connections were redirected by NAT before this
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
@@ -53,12 +54,24 @@ class TreeRoutes:
         """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
         translate addresses. Both are slow, so call it before the pause.
         """
-        nft.load_library()
-        remove_ended()
-        if folder := route_records.folder_of(self._init):
-            with _locked(folder):
-                RouteHolder(folder).start()
-                nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
+        with self._entered() as folder:
+            nft.load_library()
+            remove_ended()
+            if folder:
+                with _locked(folder):
+                    RouteHolder(folder).start()
+                    nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
+
+    @contextmanager
+    def _entered(self) -> Iterator[Path | None]:
+        """Enter the tree's network namespace, and yield the folder of its record. Yield None, and stay where
+        we are, if it has ended.
+        """
+        if not (folder := route_records.folder_of(self._top)):
+            yield None
+            return
+        with netns.network_numbered(route_records.network_of(folder), [self._top]) as found:
+            yield folder if found else None
 
     def fence(self, routes: RouteChanges) -> None:
         """Drop the incoming packets of this tree's connections to trees that are migrating, until
@@ -68,23 +81,27 @@ class TreeRoutes:
 
         :raises UntraceableConnectionError: a connection passes through NAT that we can't follow.
         """
-        if not routes["connections"] or not (folder := route_records.folder_of(self._init)):
-            return
-        with _locked(folder):
-            record = route_records.read(folder)
-            known = {flow.to(wire): flow for flow, wire in record.flows}
-            wires = [Flow(*each) for each in routes["connections"]]
-            fenced = (
-                (known.get(w) or _as_socket_sees(w), w.remote, routes["moves"][w.remote]) for w in wires
-            )
-            _store(folder, replace(record, fenced=tuple(fenced)))
+        with self._entered() as folder:
+            if not (folder and routes["connections"]):
+                return
+            with _locked(folder):
+                record = route_records.read(folder)
+                known = {flow.to(wire): flow for flow, wire in record.flows}
+                wires = [Flow(*each) for each in routes["connections"]]
+                fenced = (
+                    (known.get(w) or _as_socket_sees(w), w.remote, routes["moves"][w.remote]) for w in wires
+                )
+                _store(folder, replace(record, fenced=tuple(fenced)))
 
     def switch(self, routes: RouteChanges) -> None:
         """Send this tree's packets for migrated trees to their new nodes from now on. This applies to new
         connections, and to the open ones, whose packets :meth:`fence` has been dropping.
         """
-        if not (folder := route_records.folder_of(self._init)):
-            return
+        with self._entered() as folder:
+            if folder:
+                self._switch(folder, routes)
+
+    def _switch(self, folder: Path, routes: RouteChanges) -> None:
         with _locked(folder):
             before = route_records.read(folder)
             stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
@@ -109,18 +126,20 @@ class TreeRoutes:
         so a new connection with the same ports would not replace its stale entry. The next migration turns
         tracking on again, and NAT would resolve the clash by changing that live connection's port.
         """
-        with suppress(conntrack.ConntrackError):  # they expire within minutes
-            conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
+        with self._entered() as folder, suppress(conntrack.ConntrackError):  # they expire within minutes
+            if folder:
+                conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
 
     def cancel(self) -> None:
         """After an aborted migration, stop dropping packets on the tree's connections, and undo
         :meth:`prepare`.
         """
-        if not (folder := route_records.folder_of(self._init)):
-            remove_ended()
-        elif folder.exists():
-            with _locked(folder):
-                _store(folder, replace(route_records.read(folder), fenced=()))
+        with self._entered() as folder:
+            if not folder:
+                remove_ended()
+            elif folder.exists():
+                with _locked(folder):
+                    _store(folder, replace(route_records.read(folder), fenced=()))
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
@@ -223,18 +242,31 @@ def remove(folder: Path) -> None:
 
 
 def remove_ended() -> None:
-    """Remove the address translation tables of all trees that have ended, because a new tree may have
-    connections with the same endpoints.
+    """Remove from our network namespace the address translation tables of all trees that have ended, because
+    a new tree may have connections with the same endpoints.
     """
     for folder in route_records.folders():
         if not route_records.tree_is_alive(folder):
             remove(folder)
 
 
-def maintain() -> None:
+def maintain(containers: Iterable[int] = ()) -> None:
     """Repair the nftables tables that translate addresses for this node's trees, and drop the entries that
     are no longer needed. Logs failures.
+
+    :param containers: the pid of a process in each container whose network namespace is to be included.
     """
+    _maintain_here()
+    done = {nft.network_namespace()}
+    for pid in containers:
+        with suppress(procfs.ProcessGoneError):
+            if (network := procfs.namespace(pid, "net")) not in done and route_records.folders(network):
+                done.add(network)
+                with netns.network_of(pid):
+                    _maintain_here()
+
+
+def _maintain_here() -> None:
     for folder in route_records.folders():
         try:
             with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
@@ -250,7 +282,7 @@ def _maintain_one(folder: Path) -> None:
         if not holder.is_running() or (record.empty and (folder / "record").exists()):
             holder.remove()
         return
-    if _paused(route_records.init_of(folder)):
+    if _paused(route_records.top_of(folder)):
         if not holder.is_running() or record.fenced:  # otherwise keep out of the pause's way
             holder.repair(record)
         return
@@ -264,7 +296,7 @@ def _maintain_one(folder: Path) -> None:
         _store(folder, needed)
 
 
-def _paused(init: int) -> bool:
+def _paused(top: int) -> bool:
     with suppress(procfs.ProcessGoneError):
-        return any(procfs.read_stat(child).state in "TtD" for child in procfs.children(init))
+        return any(procfs.read_stat(pid).state in "TtD" for pid in (top, *procfs.children(top)))
     return True

@@ -361,10 +361,10 @@ class TreeRestore:
         """Stop dropping the packets of the restored TCP connections. Call it as soon as their other ends
         exist: until then, the kernel's retransmission backoff keeps growing.
         """
-        if self._table:
-            network_lock.release(self._table)
-        else:
-            with self._target.network():
+        with self._target.network():
+            if self._table:
+                network_lock.release(self._table)
+            else:
                 network_lock.unlock(self.images)
         self._locked = False
 
@@ -452,7 +452,7 @@ class TreeRestore:
         self._close_sinks()
         if self.launched is not None:
             if self._table and self._locked:  # the connections live on at the source
-                with suppress(CwError, OSError):
+                with suppress(CwError, OSError), self._target.network():
                     network_lock.close_silently(self._table, list(self._pids.values()))
             kill_tree(self.launched)
             wait_for_exit(self.launched, self._limits.go)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -46,6 +47,10 @@ class HeldNamespaces:
 
     root: int
     namespaces: tuple[Namespace, ...]
+
+    def network(self) -> AbstractContextManager[None]:
+        """Put the calling thread into the tree's network namespace, even if the tree has ended."""
+        return netns.network_at(next(n.path for n in self.namespaces if n.kind == "net"))
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
         """Return the command line that starts criu as an RPC server (`criu swrk`) in the tree's namespaces.

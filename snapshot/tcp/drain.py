@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import from_words, unmapped
-from cw_snapshot.snapshot.network.netns import network_at
+from cw_snapshot.snapshot.network.netns import network_at, network_of
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 from cw_snapshot.snapshot.tcp import in_transit
@@ -173,13 +173,14 @@ def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, al
 
 def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
     """Abort if a tree that is stopped but not dumped expects data from one of these TCP connection ends,
-    which another tree's dump has left out. The tree must be in our network namespace.
+    which another tree's dump has left out.
 
     :raises ConnectionInTransitError: it has the other end of one of these.
     """
     if ends:
         held = set(_socket_inodes(tree))
-        found = (one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held)
+        with network_of(tree.root.pid):
+            found = [one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held]
         in_transit.refuse(in_transit.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
 
 

@@ -61,7 +61,7 @@ class PreparedState:
         self.record = record
         self.tree = PausedTree.from_json(record.parked)
         self._role = MigrationRole(record.role)
-        self._routes = TreeRoutes(record.job, record.tree, self.tree.init)
+        self._routes = TreeRoutes(record.job, record.tree, self.tree.top)
         self._decisions = DecisionLog(state_dir)
         self._store: JobStore = tree_store(state_dir, record.tree)
         self._path = self._store.folder(record.job) / PREPARED_FILE

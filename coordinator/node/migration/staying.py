@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.network.routes import TreeRoutes
+from cw_snapshot.snapshot.network.translation.route_records import top_process
 from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
 
@@ -32,7 +33,7 @@ class StayingParticipant(MigrationParticipant):
     def _open(self) -> None:
         self._part = self._tree
         self._tree.open()
-        self._routes = TreeRoutes(self._request.job, self._request.tree, self._record.init)
+        self._routes = TreeRoutes(self._request.job, self._request.tree, top_process(self._record.root_pid))
         self._routes.prepare()
 
     def _fence(self) -> None:

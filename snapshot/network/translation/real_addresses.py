@@ -7,13 +7,16 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.kernel.net import conntrack
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import from_words, to_words, unmapped
 from cw_snapshot.snapshot.network.translation import route_records
 from cw_snapshot.snapshot.network.translation.route_records import Flow
@@ -64,6 +67,9 @@ class AddressResolver:
     """
 
     def __init__(self, pid: int) -> None:
+        self._pid, self._network = pid, nft.network_namespace()
+        with suppress(procfs.ProcessGoneError, PermissionError):
+            self._network = procfs.namespace(pid, "net")
         record = route_records.of_process(pid)
         self.translates = not record.empty
         """Whether an earlier migration has left nftables rules that translate addresses in this tree's
@@ -78,7 +84,10 @@ class AddressResolver:
         """
         if flow in self._flows:
             return self._flows[flow]
-        beyond = across_nat(flow)
+        with netns.network_numbered(self._network, [self._pid]) as found:
+            if not found:
+                raise UntraceableConnectionError(flow=flow, why="its container has ended")
+            beyond = across_nat(flow)
         # NAT that changes more than the remote address is not ours.
         remote = beyond.remote if beyond.to(flow.remote) == flow else flow.remote
         return self._aliases.get((flow.kind, remote, flow.remote_port), remote)

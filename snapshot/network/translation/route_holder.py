@@ -55,7 +55,7 @@ class RouteHolder:
             listener.bind(str(self._socket))
             listener.listen()
             fds = [listener.fileno()]
-            for pid in (route_records.init_of(self._folder), os.getpid()):
+            for pid in (route_records.top_of(self._folder), os.getpid()):
                 fds.append(os.pidfd_open(pid))
                 opened.callback(os.close, fds[-1])
             command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]

@@ -19,7 +19,8 @@ from cw_snapshot.snapshot.kernel.net import nft
 
 RECORDS_FOLDER = Path("/run/cw-snapshot-routes")
 """The folder of the address translation records. Each tree has a sub-folder, named by its network namespace's
-inode and its cw-init's pid and start time. Like nftables tables, it does not outlive a reboot.
+inode and the pid and start time of its :func:`top_process`. Like nftables tables, it does not outlive a
+reboot.
 """
 
 
@@ -138,29 +139,48 @@ class RouteChanges(TypedDict):
     """
 
 
-def folder_of(init: int) -> Path | None:
-    """Return the folder that records the address translations of the tree below the cw-init with this pid;
-    None if that process has exited.
+def top_process(root: int) -> int:
+    """Return the pid of the process with which a tree's translations end: its cw-init, or else its root.
+
+    A tree that a cw-standby has started has no cw-init. The standby won't do, because it may outlive the tree
+    and take in another.
+
+    :raises ProcessGoneError: the root has exited.
+    """
+    parent = procfs.read_stat(procfs.read_stat(root).ppid)
+    return parent.pid if parent.comm == "cw-init" else root
+
+
+def folder_of(top: int) -> Path | None:
+    """Return the folder that records the address translations of the tree with this :func:`top_process`; None
+    if that process has exited.
     """
     with suppress(procfs.ProcessGoneError):
-        if (stat := procfs.read_stat(init)).state not in "ZX":
-            return RECORDS_FOLDER / f"{nft.network_namespace()}-{init}-{stat.starttime}"
+        if (stat := procfs.read_stat(top)).state not in "ZX":
+            return RECORDS_FOLDER / f"{procfs.namespace(top, 'net')}-{top}-{stat.starttime}"
     return None
 
 
-def init_of(folder: Path) -> int:
-    """Return the pid of the cw-init of the tree whose address translations a folder records."""
+def network_of(folder: Path) -> int:
+    """Return the inode of the network namespace that has the tables which a folder records."""
+    return int(folder.name.split("-")[0])
+
+
+def top_of(folder: Path) -> int:
+    """Return the :func:`top_process` of the tree whose address translations a folder records."""
     return int(folder.name.split("-")[1])
 
 
 def tree_is_alive(folder: Path) -> bool:
     """Return whether the tree whose address translations a folder records is still running."""
-    return folder_of(init_of(folder)) == folder
+    return folder_of(top_of(folder)) == folder
 
 
-def folders() -> list[Path]:
-    """Return the folders that record the address translations of the trees in our network namespace."""
-    return sorted(RECORDS_FOLDER.glob(f"{nft.network_namespace()}-*"))
+def folders(network: int = 0) -> list[Path]:
+    """Return the folders that record the address translations of the trees in the network namespace with this
+    inode, by default ours.
+    """
+    return sorted(RECORDS_FOLDER.glob(f"{network or nft.network_namespace()}-*"))
 
 
 def read(folder: Path) -> RouteRecord:
@@ -183,8 +203,8 @@ def of_process(pid: int) -> RouteRecord:
     """Return the record of address translations for the tree that a process belongs to; it is empty if there
     is none.
     """
-    with suppress(procfs.ProcessGoneError):
-        for folder in folders():
-            if init_of(folder) in (pid, *procfs.ancestors(pid)) and tree_is_alive(folder):
+    with suppress(procfs.ProcessGoneError, PermissionError):
+        for folder in folders(procfs.namespace(pid, "net")):
+            if top_of(folder) in (pid, *procfs.ancestors(pid)) and tree_is_alive(folder):
                 return read(folder)
     return RouteRecord()
