@@ -52,7 +52,9 @@ if TYPE_CHECKING:
 @click.option(
     "--or-restart", is_flag=True, help="If the migration is refused, stop the job with a take and restore it."
 )
-@click.option("--gpu", is_flag=True, help="With --or-restart: the job may use GPUs.")
+@click.option(
+    "--gpu", is_flag=True, help="The job may use GPUs and NCCL. With --or-restart, such a job is restarted."
+)
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were left."
 )
@@ -84,8 +86,6 @@ def migrate_command(
     """
     if (or_restart or drain) and (settle or plan):
         raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
-    if gpu and not or_restart:
-        raise UsageError(what="jobs on GPUs can't be migrated live; --gpu needs --or-restart")
     if settle and (sources or destinations or plan):
         raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
     if not settle and assume_dead:
@@ -103,7 +103,8 @@ def migrate_command(
     from cw_snapshot.coordinator.recovery.evacuate import EvacuationOptions, evacuate
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
-    request = MigrationRequest(job, old, new, interface, force)
+    # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
+    request = MigrationRequest(job, old, new, interface, force, gpu=gpu and not or_restart)
     with TerminalProgress() as display:
         report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
     if not force and plan and (bad := refusals(report.findings)):

@@ -85,12 +85,12 @@ class Job:
 class Move:
     """Both ends of a move, and the carrier between them, which delivers in reverse order."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, *, pre_copies: bool = True) -> None:
         self.job, name = job, secrets.token_hex(4)
         self.link, self._sending = threading.Event(), threading.Event()
         self.link.set()
         self.departure = MigrationSource(
-            tree.find(job.root), criu=job.criu, name=f"{name}-from", limits=LIMITS
+            tree.find(job.root), criu=job.criu, name=f"{name}-from", limits=LIMITS, pre_copies=pre_copies
         )
         self.arrival = MigrationTarget(
             criu=job.criu,
@@ -98,6 +98,7 @@ class Move:
             log=job.log,
             status=job.status(),
             limits=restore_limits(SIZE),
+            pre_copies=pre_copies,
         )
         job.cleanup.callback(self.abort)
 

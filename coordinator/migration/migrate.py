@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.protocol.messages.records import LeaseJson, SocketJ
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode
@@ -140,6 +141,8 @@ class _Migration:
         self._decider = self._to[min(self._to)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
         facts = executor.connect(job.id, self._nodes)
+        if request.gpu:
+            executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
         executor.fit_pause_limit(job.id, job.nodes, moving=True)
         self._rerouting = Rerouting(job, moves, executor.interfaces)
         for tree in set(self._rerouting.displaced.values()):
@@ -162,7 +165,13 @@ class _Migration:
         decider = DecidingNode(
             self._decider, self._executor.cluster.address(self._decider), secrets.token_hex(32)
         )
-        node_request = partial(NodeMigrationRequest, self._job.id, decider=decider, plan_only=self._plan_only)
+        node_request = partial(
+            NodeMigrationRequest,
+            self._job.id,
+            decider=decider,
+            plan_only=self._plan_only,
+            nccl=self._executor.settings.nccl_timeout if self._request.gpu else None,
+        )
         node_requests = [node_request(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
         for tree in self._to:
             source = self._job.nodes[tree]

@@ -40,6 +40,8 @@ class MigrationRequest:
     management.
     """
     force: bool = False
+    gpu: bool = False
+    """The job may use GPUs and NCCL. Without this, a job that does is refused."""
 
     def check(self, job: ClusterJob) -> None:
         """Check the sources and destinations against the job's nodes.

@@ -157,6 +157,13 @@ class NodeMigrationRequest:
     addresses: AddressTables | None = None
     operation: str = ""
     """The operation's id. It is set only on the node, from the coordinator's first gRPC message."""
+    nccl: timedelta | None = None
+    """The time limit for destroying the job's NCCL communicators; None without `migrate --gpu`."""
+
+    @property
+    def gpu(self) -> bool:
+        """Whether the job may use GPUs."""
+        return self.nccl is not None
 
     @property
     def phases(self) -> tuple[Phase, ...]:

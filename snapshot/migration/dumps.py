@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.image_edits import repairs, skeleton
 from cw_snapshot.snapshot.kernel import procfs
@@ -44,6 +45,17 @@ class _MigrationDump(TreeTake):
     def _read_files(self) -> None:
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, self.time_left)
+
+    def _capture_files(self) -> tuple[dict[str, FileContents], dict[str, FileContents]]:
+        """Record and hash the job's files as a take does. Return the contents of those that are sent along,
+        and the copies of libraries.
+        """
+        assert self._root_facts is not None
+        carried = self._files.capture(self._images, self._root_facts, self.tree)
+        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
+        copies = {name: library.in_memory() for name, library in libraries.items()}
+        self._files.complete(self._root_facts)
+        return carried, copies
 
     def time_left(self) -> timedelta:
         """Return how much of the pause's time limit is left."""
@@ -83,11 +95,7 @@ class PreCopyDump(_MigrationDump):
         """Return the skeleton of the dump before the pre-copy, with its metadata and file contents. The
         target uses it only to check files and prepare room for the pages, and never restores it.
         """
-        assert self._root_facts is not None
-        carried = self._files.capture(self._images, self._root_facts, self.tree)
-        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
-        copies = {name: library.in_memory() for name, library in libraries.items()}
-        self._files.complete(self._root_facts)
+        carried, copies = self._capture_files()
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
         needed = {
@@ -135,21 +143,28 @@ class FinalDump(_MigrationDump):
         """
 
     def image_bundle(
-        self, layouts: Mapping[int, AddressSpace], first: PreCopyDump
+        self, layouts: Mapping[int, AddressSpace], first: PreCopyDump | None
     ) -> tuple[ImageBundle, list[dict[str, Any]]]:
         """Return the skeleton that the target will restore, and the tree's sockets with the addresses that
         their packets have on the network, after any NAT.
+
+        :param first: the dump before the pre-copy, which has hashed the files; None if there was none.
         """
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
             seen = self._mapping_info.get(ns_pid)
             vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
         self._read_files()
-        self._files.is_own_folder = first._files.is_own_folder
-        carried = self._files.capture_changes(first.records, self._images, self._root_facts)
+        if first is None:
+            carried, copies = self._capture_files()
+            carried, stored = carried | copies, self._files.metadata()
+        else:
+            self._files.is_own_folder = first._files.is_own_folder
+            carried, stored = self._files.capture_changes(first.records, self._images, self._root_facts), {}
         self.notes += repairs.after_pause(self._images)
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
-        return ImageBundle(self._describe(self._files.records), read_images(self._images), carried), sockets
+        metadata = self._describe(self._files.records) | stored
+        return ImageBundle(metadata, read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:
         """Let criu finish the dump and detach. The tree stays stopped, and the packets of its connections are

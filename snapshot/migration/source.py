@@ -81,6 +81,9 @@ class MigrationSource:
 
     Call the methods in the order they are defined. Until :meth:`dismiss_guard` is called, :meth:`abort`
     undoes all that was done.
+
+    :param pre_copies: False for one dump and no shadows: all pages are then sent from the stopped processes.
+        The target must be told the same.
     """
 
     _sender: PageSender
@@ -99,8 +102,10 @@ class MigrationSource:
         guard_log: Path = Path(os.devnull),
         log_level: int = LOG_LEVEL,
         library_bytes: int = BUDGET,
+        pre_copies: bool = True,
     ) -> None:
         self._criu = criu
+        self._pre_copies = pre_copies
         self._library_bytes = library_bytes
         self._first = PreCopyDump(
             tree,
@@ -114,7 +119,14 @@ class MigrationSource:
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
         self._last = FinalDump(
-            tree, criu=criu, name=name, limits=held, guard_log=guard_log, log_level=log_level, alone=False
+            tree,
+            criu=criu,
+            name=name,
+            limits=held,
+            guard_log=guard_log,
+            log_level=log_level,
+            alone=False,
+            library_bytes=library_bytes,
         )
         self._baseline = PreCopyBaseline({})
         self._over = False
@@ -145,7 +157,9 @@ class MigrationSource:
         """Inspect the tree and return the findings about it. Nothing is changed."""
         what = "the job uses GPUs, and only CPU jobs can migrate while they run"
         fix = "use `take --gpu --stop`, then `restore --nodes`"
-        found = [*self._first.preflight(job), *ShadowBudget(self._first.tree, job, 0).migration_findings()]
+        found = (self._first if self._pre_copies else self._last).preflight(job)
+        if self._pre_copies:
+            found += ShadowBudget(self._first.tree, job, 0).migration_findings()
         return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
 
     def requirements(self) -> dict[str, Any]:
@@ -158,10 +172,14 @@ class MigrationSource:
 
     def pre_copy(self, sender: PageSender, progress: Callable[[int, int], None] = lambda *_: None) -> None:
         """Pause the tree briefly to make shadows, as a take does, then send all its memory while it runs.
+        Without `pre_copies`, only keep other operations off the tree.
 
         :param progress: called from the sender's threads with the bytes done and their total.
         """
         self._sender, first = sender, self._first
+        if not self._pre_copies:
+            self._last.claim()
+            return
         first.tree = self._tree_now()
         for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
             phase()
@@ -204,7 +222,8 @@ class MigrationSource:
         with self._translating_errors():
             self._last.dump(self._start_sending)
             self._flow = _in_background(partial(self._finish_sending, self._flow))
-            bundle, sockets = self._last.image_bundle(self._await(self._layouts), self._first)
+            first = self._first if self._pre_copies else None
+            bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
             if not self._baseline.covers(self._last.tree):
                 self._await(self._changes)  # the target needs the new processes' shares first
             self._await(

@@ -16,6 +16,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.descriptors import needs, node_findings
 from cw_snapshot.snapshot.files.restore.file_changes import backup_name
 from cw_snapshot.snapshot.files.restore.rules import FileAction
@@ -62,19 +63,23 @@ class _TargetRestore(TreeRestore):
 
     sockets: tuple[str, ...] = ()
     made: tuple[CreatedPath, ...] = ()
+    _record: Callable[[PausedTree], None]
 
-    def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool) -> None:
+    def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool, first: bool) -> None:
         """Write out the criu images that the migration's source has sent, and decide for each of the job's
         files whether to use this node's copy, write it or refuse. It takes the place of a normal restore's
         :meth:`plan`.
+
+        :param running: the job has run on the source since this dump.
+        :param first: no earlier dump has been checked.
         """
         bundle.write_images(self.images)
         files.carried |= bundle.carried
         decisions = files.decide(self._files.records, self._metadata, running=running)
-        raise_if_refused(self._files.complete_decisions(decisions, only_changes=not running))
+        raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
         new = [d.record for d in self._files.decisions if d.creates and not d.record.is_own_binary]
         self._require_trust(privileges.needed_by_plan(self._metadata, new, self.owner))
-        if running:  # else prepare() does it
+        if first:  # else prepare() does it
             self._require_trust(privileges.needed_by_images(self.images, self.owner))
             needed = needs.from_images(self.images)
             lacking = [
@@ -84,7 +89,15 @@ class _TargetRestore(TreeRestore):
             ]
             if lacking:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
-            self._old.write_copies(self._files.decisions, files.write_file, self.images)  # before the pause
+            self._old.write_copies(self._files.decisions, files.write_file, self.images)
+
+    def write_directly(self) -> PageStaging:
+        """Return what writes arriving pages straight into the processes. Call it after :meth:`skeleton`,
+        instead of :meth:`start` before it.
+        """
+        staging = self._staging = PageStaging([], self._criu)
+        staging.attach_processes(self._sinks)
+        return staging
 
     def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
         """Put the job's files in place as a restore does (:meth:`prepare`), and call `record` with what is
@@ -108,11 +121,21 @@ class _TargetRestore(TreeRestore):
                     if (inode := os.lstat(one.path).st_ino) != one.inode:
                         self.made += (one._replace(inode=inode),)
         self.sockets = tuple(p.path for p in self._files.places if p.need is PathKind.SOCKET)
+        self._record = record
+        if self.launched is not None:
+            self._record_and_divert(self.launched)
+
+    def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
+        session = super()._launch(floor)
+        assert self.launched is not None
+        self._record_and_divert(self.launched)  # without a pre-copy, criu starts after the files are made
+        return session
+
+    def _record_and_divert(self, launched: LaunchedTree) -> None:
         if self.sockets or self.made:
-            assert self.launched is not None
-            init = procfs.read_stat(self.launched.init)
+            init = procfs.read_stat(launched.init)
             left = self.sockets, self.made, self._access.who
-            record(PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
+            self._record(PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
         for path in self.sockets:
             file_changes.divert_socket(path, self._access.who)
 
@@ -133,6 +156,9 @@ class MigrationTarget:
 
     Any thread may call :meth:`receive` and :meth:`fail`. One thread calls the other methods in the order they
     are defined; :meth:`abort` undoes everything before :meth:`dismiss_guard`.
+
+    :param pre_copies: False if the source sends one skeleton only. Nothing is then made before
+        :meth:`rebuild`, and no page is accepted before its process exists, so none waits in our memory.
     """
 
     _paused: PausedTree
@@ -152,7 +178,9 @@ class MigrationTarget:
         user: str | None = None,
         trust: bool = False,
         number: int = 0,
+        pre_copies: bool = True,
     ) -> None:
+        self._pre_copies = pre_copies
         self._begin = partial(
             _TargetRestore,
             criu=file_changes.SocketDivertingCriu(**asdict(criu)),
@@ -185,7 +213,7 @@ class MigrationTarget:
     @property
     def launched(self) -> LaunchedTree | None:
         """The pid and other details of the cw-init that was started on this node as the parent of the
-        arriving tree; None before :meth:`pre_copy`.
+        arriving tree; None before :meth:`pre_copy`, and without a pre-copy before :meth:`rebuild`.
         """
         return self._restore.launched if self._restore else None
 
@@ -205,7 +233,8 @@ class MigrationTarget:
 
     def receive(self, batch: memoryview) -> None:
         """Process one batch of pages or control data from the source; its buffer may be reused afterwards.
-        For pages, this blocks until :meth:`pre_copy` has started criu.
+        For pages, this blocks until :meth:`pre_copy` has started criu or, without a pre-copy, until
+        :meth:`rebuild` has made the processes.
         """
         with self._recording_failure():
             self._raise_if_failed()
@@ -232,19 +261,30 @@ class MigrationTarget:
 
     def pre_copy(self) -> None:
         """Check the tree's files, start criu, and wait until the pre-copy has arrived or :meth:`fail` is
-        called.
+        called. Without `pre_copies`, do nothing.
         """
-        with self._recording_failure():
-            bundle = ImageBundle.from_message(self._await(BatchKind.FIRST_SKELETON, None))
-            self.metadata = bundle.metadata
-            restore = self._restore = self._begin(bundle.metadata)
-            restore.image_sinks({})
-            restore.load(bundle, self._files, running=True)
-            staging = restore.start()
-            with self._changed:
-                self._staging = staging
-                self._changed.notify_all()
-            self._await(BatchKind.FIRST_SHARES, None)
+        if self._pre_copies:
+            with self._recording_failure():
+                self._accept_pages(self._load(BatchKind.FIRST_SKELETON, None).start())
+                self._await(BatchKind.FIRST_SHARES, None)
+
+    def _load(self, kind: BatchKind, limit: timedelta | None) -> _TargetRestore:
+        """Wait for a skeleton, and check the files that it names."""
+        bundle = ImageBundle.from_message(self._await(kind, limit))
+        self.metadata, first = bundle.metadata, self._restore is None
+        if self._restore is None:
+            self._restore = self._begin(bundle.metadata)
+            self._restore.image_sinks({})
+        else:
+            self._restore.discard_images(bundle.metadata)
+        self._restore.load(bundle, self._files, running=kind is BatchKind.FIRST_SKELETON, first=first)
+        return self._restore
+
+    def _accept_pages(self, staging: PageStaging) -> PageStaging:
+        with self._changed:
+            self._staging = staging
+            self._changed.notify_all()
+        return staging
 
     def open(self) -> None:
         """Load the code that blocks connections with nftables while the job still runs, so that loading it
@@ -260,15 +300,11 @@ class MigrationTarget:
         :param record: called to save a list of the files and sockets that we create, so that
             :meth:`PausedTree.undo_file_changes` can remove them if we die. The guard removes no files.
         """
-        restore, staging = self._restore, self._staging
-        assert restore is not None and staging is not None, "pre_copy() comes first"
         with self._recording_failure():
-            bundle = ImageBundle.from_message(self._await(BatchKind.LAST_SKELETON, self._limits.skeleton))
-            self.metadata = bundle.metadata
-            restore.discard_images(bundle.metadata)
-            restore.load(bundle, self._files, running=False)
+            restore = self._load(BatchKind.LAST_SKELETON, self._limits.skeleton)
             restore.prepare_reversibly(self._files, record)
             restore.skeleton()
+            staging = self._staging or self._accept_pages(restore.write_directly())
             runs = self._await(BatchKind.RUNS, None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
             self._paused = restore.detach_paused()

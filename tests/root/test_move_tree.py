@@ -71,6 +71,20 @@ def test_every_byte_moves_away_and_back(job: Job) -> None:
         assert 32 * MIB < stats["ahead_bytes"] < 64 * MIB, "no zeros, and shared pages once"
 
 
+def test_every_byte_moves_without_a_pre_copy(job: Job) -> None:
+    for _ in range(2):
+        move = Move(job, pre_copies=False)
+        move.ahead()
+        assert not shadows(job) and move.arrival.launched is None
+        job.ask("change")
+        before = observe(job)
+        move.skeleton()
+        old, new = move.park()
+        move.settle(new, old)
+        assert observe(job) == before and not alive(old.init)
+        assert move.departure.stats["ahead_bytes"] == move.arrival.stats["adopted_bytes"] == 0
+
+
 def test_the_source_resumes_while_the_destination_still_exists(job: Job) -> None:
     before, talk = observe(job), job.ask("talk")
     move = Move(job)

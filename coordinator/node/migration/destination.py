@@ -96,7 +96,8 @@ class DestinationParticipant(MigrationParticipant):
 
     def _open(self) -> None:
         self._target.open()
-        self._register()
+        if self._target.launched is not None:  # without a pre-copy, only REBUILD makes the tree
+            self._register()
 
     def _rebuild(self) -> None:
         assert self._rerouting is not None

@@ -23,7 +23,7 @@ WHO = "cw-who"
 the agent.
 """
 SERVICE = "cw_snapshot.v1.Agent"
-PROTOCOL = 7
+PROTOCOL = 8
 """The version of the protocol between coordinators and agents that this release speaks. The comment at the
 top of `agent.proto` says which changes need a higher one.
 """
@@ -75,6 +75,7 @@ PLAN_PROTOCOL = 4
 MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
 GROUPS_PROTOCOL = 7
+GPU_MIGRATION_PROTOCOL = 8
 
 
 def needed_protocol(*, gpu: bool) -> int:
