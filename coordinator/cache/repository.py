@@ -46,6 +46,10 @@ class CachedRepository(Repository):
         whole = where.whole and all(share and share.complete for share in shares)
         return replace(where, whole=whole).with_shares(filter(None, shares), self._peers)
 
+    def is_cached(self, snapshot: str) -> bool:
+        """Return whether a snapshot is restored by what the caches know, without the store's index."""
+        return snapshot in self._whole
+
     def use_store_index(self, snapshot: str) -> bool:
         """From now on, let the nodes search the store's chunk index for a durable snapshot's chunks. Return
         False if that was so already.

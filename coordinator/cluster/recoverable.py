@@ -62,6 +62,8 @@ class RecoverySources:
     """The repository from which a recovery restores the snapshots that were found. It reads from the nodes'
     caches first.
     """
+    outdated: bool = False
+    """Whether the store, which did not answer, is known to have a newer snapshot than these."""
 
 
 @contextmanager
@@ -88,7 +90,7 @@ def recovery_sources(
     )
     snapshots = search.candidates()
     with search.repository() as repository:
-        yield RecoverySources(snapshots, search.notes, repository)
+        yield RecoverySources(snapshots, search.notes, repository, search.outdated)
 
 
 def _in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
@@ -158,6 +160,7 @@ class _SnapshotSearch:
         self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
         self._inventory = inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         self.whole: dict[str, CacheLocations] = {}
+        self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
         self.notes += [
             f"the cache of {node} could not be asked: {error.message}"
@@ -188,6 +191,7 @@ class _SnapshotSearch:
         except _STORE_FAILED as error:
             why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
             more = ", although it has a newer one" if newer else ""
+            self.outdated |= newer
             self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
             return None
 

@@ -131,12 +131,7 @@ def resume(
         try:
             _restore_with_retries(restore, ref, log)
         except CwError as error:
-            if (
-                causing_signal(error)
-                or error.code in RETRY_LATER | _NOT_THE_SNAPSHOTS_FAULT
-                or error.exit_code in (ExitCode.UNREACHABLE, ExitCode.NOT_PERMITTED, ExitCode.USAGE)
-                or (error.code == _MISSING and _is_complete(repository, ref))
-            ):
+            if concerns_all_snapshots(error) or (error.code == _MISSING and _is_complete(repository, ref)):
                 raise
             if strict:
                 raise StrictlyNotResumedError(
@@ -176,6 +171,15 @@ def resume(
         raise NotResumedError(job=job, evidence=refused)
     found.why = "no good snapshot is left" if found.failed else "there is no good snapshot"
     return found
+
+
+def concerns_all_snapshots(error: CwError) -> bool:
+    """Return whether a restore's error is not the snapshot's fault, so that no older one may be tried."""
+    return bool(
+        causing_signal(error)
+        or error.code in RETRY_LATER | _NOT_THE_SNAPSHOTS_FAULT
+        or error.exit_code in (ExitCode.UNREACHABLE, ExitCode.NOT_PERMITTED, ExitCode.USAGE)
+    )
 
 
 def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:

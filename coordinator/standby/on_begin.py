@@ -15,7 +15,7 @@ import select
 import signal
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
-from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, resume
+from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, NotResumedError, ResumeResult, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
@@ -46,6 +46,7 @@ from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 _MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
@@ -159,15 +160,34 @@ def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decisio
         peers.send_decision(caller, others, decision)
 
 
+def _resume(
+    caller: StandbyClient, silent: Sequence[str], bring_back: Callable[[SnapshotRef, Repository], None]
+) -> ResumeResult:
+    """Restore the newest snapshot that works, from the caches or else from the store."""
+    cached = ResumeResult(caller.job)
+    if not caller.alone:  # a single container's takes are not cached
+        from cw_snapshot.coordinator.standby.cached_restore import (
+            resume_from_caches,
+        )  # gRPC is slow to import
+
+        if (cached := resume_from_caches(caller, silent, bring_back)).snapshot:
+            return cached
+    store = open_repository(caller.settings)
+    admit_to_snapshots(caller, store)
+    done = resume(store, caller.job, lambda ref: bring_back(ref, store), caller.log, caller.container.owner)
+    if cached.failed and not done.snapshot:
+        how = "{snapshot}: {message} `cw-snapshot rm {snapshot}` gives it up"
+        raise NotResumedError(job=caller.job, evidence=[how.format(**one) for one in cached.failed])
+    return done
+
+
 def _resume_or_start(caller: StandbyClient, standbys: Sequence[Standby], silent: Sequence[str]) -> None:
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
-    repository = open_repository(settings)
-    admit_to_snapshots(caller, repository)
     nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
     found = findings_of(caller, standbys)
 
-    def bring_back(ref: SnapshotRef) -> None:
+    def bring_back(ref: SnapshotRef, repository: Repository) -> None:
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.
         lacking = [finding for finding in found if finding.code == GPU_CODE]
         request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
@@ -177,7 +197,7 @@ def _resume_or_start(caller: StandbyClient, standbys: Sequence[Standby], silent:
             caller.log(f"note: {line}")
         _warn(caller, report.start_findings)
 
-    done = resume(repository, job, bring_back, caller.log, caller.container.owner)
+    done = _resume(caller, silent, bring_back)
     if done.snapshot:
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
