@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -114,6 +115,15 @@ class FinalDump(_MigrationDump):
     _table = ""
     _on_frozen: Callable[[], None]
 
+    def open(self) -> None:
+        super().open()
+        with self._network():
+            lock.preload()
+
+    def _network(self) -> AbstractContextManager[None]:
+        assert self._namespaces is not None, "open() comes first"
+        return self._namespaces.network()
+
     def dump(self, on_frozen: Callable[[], None]) -> None:
         """Dump the stopped tree, block the packets of its connections, and set its threads to restart the
         system calls that the stop interrupted.
@@ -126,7 +136,8 @@ class FinalDump(_MigrationDump):
         self.skeleton()
         self._table = lock.migration_table(self._name)
         self._guard.record_lock_table(self._table)
-        lock.lock_for_migration(self._table, self._images)  # criu removes its own lock once it is answered
+        with self._network():  # criu removes its own lock once it is answered
+            lock.lock_for_migration(self._table, self._images)
         self.drain.hand_over()
         self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
@@ -180,6 +191,7 @@ class FinalDump(_MigrationDump):
     def go(self) -> None:
         try:
             if self._table:
-                lock.release(self._table)
+                with self._network():
+                    lock.release(self._table)
         finally:
             super().go()
