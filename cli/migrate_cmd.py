@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 @click.option(
     "--gpu", is_flag=True, help="The job may use GPUs and NCCL. With --or-restart, such a job is restarted."
 )
+@click.option("--live-gpu", is_flag=True, help="With --or-restart and --gpu: try a live migration first.")
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were left."
 )
@@ -71,6 +72,7 @@ def migrate_command(
     force: bool,
     or_restart: bool,
     gpu: bool,
+    live_gpu: bool,
     drain: str | None,
     settle: bool,
     assume_dead: tuple[str, ...],
@@ -86,6 +88,8 @@ def migrate_command(
     """
     if (or_restart or drain) and (settle or plan):
         raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
+    if live_gpu and not (gpu and or_restart):
+        raise UsageError(what="--live-gpu needs --gpu and --or-restart; --gpu alone migrates live")
     if settle and (sources or destinations or plan):
         raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
     if not settle and assume_dead:
@@ -104,7 +108,7 @@ def migrate_command(
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    request = MigrationRequest(job, old, new, interface, force, gpu=gpu and not or_restart)
+    request = MigrationRequest(job, old, new, interface, force, gpu=live_gpu or (gpu and not or_restart))
     with TerminalProgress() as display:
         report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
     if not force and plan and (bad := refusals(report.findings)):
@@ -126,6 +130,10 @@ def _print_plan(report: MigrationReport) -> None:
             f"  tree {t['tree']}: {t['from']} -> {t['to']}, {size_text(t['bytes'])}, of which "
             f"{size_text(t['changing_bytes'])} change; link {size_text(t['link_bytes_per_second'])}/s"
         )
+    if report.gpu_pauses:
+        click.echo(f"  the pause: {report.predicted_parts_text}")
+        for line in report.unchecked:
+            click.echo(f"  not checked: {line}")
 
 
 def _print_report(report: MigrationReport) -> None:

@@ -37,6 +37,10 @@ _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
 """Matches a decimal number, also in YAML's forms 1_800 and 1.8e+3."""
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
 LEAST_PAUSE_LIMIT = timedelta(seconds=5)
+GPU_PAUSE_LIMIT = timedelta(minutes=10)
+"""The default pause limit of a migration with GPUs, which copies all their memory in the pause. It is torch's
+default timeout for a call that waits meanwhile: a longer pause would end the job.
+"""
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _LONGEST = timedelta(days=365)
 _LARGEST = 1 << 60

@@ -271,7 +271,8 @@ def settings_options(*names: str) -> Decorator:
         "max_pause": option(
             "--max-pause",
             metavar="DURATION",
-            help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets).",
+            help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets; 10m for"
+            " `migrate --gpu`).",
         ),
         "carry_size": option(
             "--carry-size",

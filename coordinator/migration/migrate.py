@@ -143,7 +143,7 @@ class _Migration:
         facts = executor.connect(job.id, self._nodes)
         if request.gpu:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
-        executor.fit_pause_limit(job.id, job.nodes, moving=True)
+        executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
         self._rerouting = Rerouting(job, moves, executor.interfaces)
         for tree in set(self._rerouting.displaced.values()):
             if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
@@ -309,6 +309,8 @@ class _Migration:
             f"link {t['link_bytes_per_second'] >> 20} MiB/s"
             for t in self._report.trees
         )
+        if self._request.gpu:
+            evidence += f"; {self._report.predicted_parts_text}"
         fix = "raise --max-pause, or use a faster link with --interface"
         return [Finding("pause-too-long", Severity.REFUSAL, what, evidence, fix)]
 
@@ -333,6 +335,8 @@ class _Migration:
         if len(resumed := done.results(migration_messages.GO)) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
         report.trees = [self._tree_report(tree) for tree in self._to]
+        measured = done.results(migration_messages.PRE_COPY).values()
+        report.gpu_pauses = [figures["gpu_pause"] for figures in measured if "gpu_pause" in figures]
 
     def _tree_report(self, tree: int) -> dict[str, Any]:
         done, source = self._done, self._before[tree]

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
+from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
@@ -17,12 +18,25 @@ for criu's dump and restore and the phases' round trips, not fitted to measureme
 _Summed = Literal[
     "bytes", "changing_bytes", "ahead_bytes", "changed_bytes", "wire_bytes", "adopted_bytes", "poured_bytes"
 ]
-_Figure = Literal[_Summed, "processes", "link_bytes_per_second", "ahead_pause_seconds"]
+_Figure = Literal[_Summed, "gpu_bytes", "processes", "link_bytes_per_second", "ahead_pause_seconds"]
 _SUMS: tuple[_Summed, ...] = get_args(_Summed)
 TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
 """The names of a migrating tree's measurements (`TreeFigures`), in the report's order. They are literals so
 that mypy checks their use.
 """
+_PARTS = {
+    "nccl": "NCCL down and up",
+    "gpus": "GPU memory to the host and back",
+    "driver": "the driver's start",
+    "criu": "criu",
+    "link": "the link",
+}
+"""The parts of a predicted pause, with their names for the user."""
+_UNCHECKED = "files that the job writes, which are compared in the pause, and those that it opens later"
+_UNCHECKED_WITH_GPUS = (
+    "whether the destination's driver accepts the GPU state; if not, the job goes on where it was",
+    "whether NCCL connects from the new nodes; if not, the job is lost, so keep a recent snapshot",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,20 +87,48 @@ class MigrationReport:
     """The snapshot from which the job was restarted, if it could not be migrated live."""
     retries: list[dict[str, str]] = field(default_factory=list)
     """The error that ended each earlier, failed attempt at this migration."""
+    gpu_pauses: list[GpuPauseFigures] = field(default_factory=list)
+    """With GPUs, what each source predicts."""
+
+    @property
+    def predicted_parts(self) -> dict[str, float]:
+        """The seconds of each part of the predicted pause. All trees wait for the slowest in each.
+
+        Trees of one node measure their network rate at the same time, so each one's rate already allows for
+        sharing the link.
+        """
+        if not (trees := [t for t in self.trees if "changing_bytes" in t]):
+            return {}
+        parts = {
+            name: max(one["seconds"].get(name, 0.0) for one in self.gpu_pauses)
+            for name in (_PARTS if self.gpu_pauses else ())
+        }
+        fixed = _FIXED_SECONDS + _PROCESS_SECONDS * max(t["processes"] for t in trees)
+        parts["criu"] = max(parts.get("criu", 0.0), fixed)
+        parts["link"] = max(t["changing_bytes"] / t["link_bytes_per_second"] for t in trees)
+        return {name: round(seconds, 3) for name, seconds in parts.items()}
+
+    @property
+    def predicted_parts_text(self) -> str:
+        return ", ".join(f"{_PARTS[name]} {seconds:.1f} s" for name, seconds in self.predicted_parts.items())
 
     @property
     def predicted_pause_seconds(self) -> float | None:
-        """The predicted pause of the slowest tree. Trees of one node measure their network rate at the same
-        time, so each one's rate already allows for sharing the link.
-        """
-        each = [
-            _FIXED_SECONDS
-            + _PROCESS_SECONDS * t["processes"]
-            + t["changing_bytes"] / t["link_bytes_per_second"]
-            for t in self.trees
-            if "changing_bytes" in t
+        return round(sum(parts.values()), 3) if (parts := self.predicted_parts) else None
+
+    @property
+    def unchecked(self) -> list[str]:
+        """What nothing before the pause could check or measure."""
+        assumed = {name for one in self.gpu_pauses for name in one["assumed"]}
+        return [
+            _UNCHECKED,
+            *(_UNCHECKED_WITH_GPUS if self.gpu_pauses else ()),
+            *(
+                f"the time for {text} is assumed; a take of the job would measure it"
+                for name, text in _PARTS.items()
+                if name in assumed
+            ),
         ]
-        return round(max(each), 3) if each else None
 
     def to_json(self) -> dict[str, Any]:
         known = [key for key in _SUMS if self.trees and all(key in tree for tree in self.trees)]
@@ -97,6 +139,8 @@ class MigrationReport:
             "snapshot": self.snapshot,
             "trees": self.trees,
             "predicted_pause_seconds": self.predicted_pause_seconds,
+            "predicted_parts_seconds": self.predicted_parts,
+            "unchecked": self.unchecked,
             "pause_seconds": self.pause_seconds,
             **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
             "phase_seconds": dict(self.phase_seconds),

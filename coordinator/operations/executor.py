@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT, Settings
 from cw_snapshot.coordinator.signals import interruptible
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
@@ -137,18 +137,22 @@ class Executor(ABC):
                 return owner_of(record)
         return ROOT
 
-    def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
+    def fit_pause_limit(
+        self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False, gpu: bool = False
+    ) -> None:
         """Unless the user has set `max_pause`, lengthen this operation's pause limit to suit the tree with
         the most sockets, and the number of trees. Sockets take time to dump, and all trees wait for the last.
 
         :param nodes: the node of each tree.
         :param root: the pid of a job that has no record.
+        :param gpu: the limit has to cover the copies of GPU memory too.
         """
         if self.settings.max_pause is None:
             more = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
             more += deadlines.pause_for_trees(len(nodes))
             self._held.callback(setattr, self, "settings", self.settings)
-            self.settings = replace(self.settings, max_pause=self.settings.pause_limit + more)
+            limit = GPU_PAUSE_LIMIT if gpu else self.settings.pause_limit + more
+            self.settings = replace(self.settings, max_pause=limit)
 
     @abstractmethod
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:

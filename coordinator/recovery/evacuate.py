@@ -26,7 +26,10 @@ from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
-_RESTART_WOULD_FAIL = ("busy", "container-stays", "restore-refused", "placement")
+_RESTART_WOULD_FAIL = (
+    *("busy", "container-stays", "restore-refused", "placement"),
+    *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ"),
+)
 """The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
 spares, would fail too.
 """

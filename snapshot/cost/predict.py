@@ -66,7 +66,7 @@ _CARRIED_COPIES = 1.5
 writing a byte to a file in memory.
 """
 
-_GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
+ASSUMED_GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
 """The assumed seconds to copy a byte of GPU memory to the host and back, until a take has measured it. Users
 report 1 to 5 and 2 to 11 GB/s (NVIDIA/cuda-checkpoint#29 and others).
 """
@@ -276,7 +276,7 @@ class MeasuredRates:
     """The ratio of this job's measured pauses in earlier takes to the predicted ones. The next prediction is
     multiplied by it.
     """
-    gpu_seconds_per_byte: float = _GPU_SECONDS_PER_BYTE
+    gpu_seconds_per_byte: float = ASSUMED_GPU_SECONDS_PER_BYTE
     """The time to copy a byte of GPU memory to the host and back."""
     nccl_seconds: float = 0.0
     """The seconds that quiescing NCCL and recreating its communicators added to this job's earlier pauses; 0

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
 
-_BUSY = 1 << 30
+BUSY = 1 << 30
 """The bytes of used memory from which a GPU counts as busy with another job, so that a restore picks it last.
 An idle GPU shows a few hundred MiB with some drivers.
 """
@@ -46,7 +46,7 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
         if len(offered) < len(leaving):
             return None
         if len(offered) > len(leaving):  # there is a choice, so leave the neighbours alone
-            offered.sort(key=lambda new: new.used >= _BUSY)
+            offered.sort(key=lambda new: new.used >= BUSY)
         found |= _in_order(leaving, offered)
     return {old.uuid: found[old.uuid] for old in before} if len(found) > len(stay) else {}
 

@@ -13,21 +13,26 @@ from typing import Any
 
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, is_volatile
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, is_volatile
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.take import predicted_copies
 from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.metadata.describe import live_sockets
+from cw_snapshot.snapshot.migration import read_files
 from cw_snapshot.snapshot.migration.target_files import may_be_shared
 from cw_snapshot.snapshot.network import bound_ports
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight.job import headroom
+from cw_snapshot.snapshot.restore.gpu_restore import check_gpus
 from cw_snapshot.snapshot.tuning.capture import tuning_of
 from cw_snapshot.snapshot.tuning.restore import RestoredTuning
 from cw_snapshot.snapshot.work_folder import PARENT
@@ -36,12 +41,15 @@ _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}
 
 
-def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
+def describe_tree(
+    tree: Tree, criu: Criu, library_bytes: int, *, files_below: Root | None = None
+) -> dict[str, Any]:
     """Return, as JSON data, what a running tree needs of a migration's target node: its platform, memory,
     ports and mapped files. The tree is only inspected, not stopped.
 
     :param library_bytes: the most bytes of mapped libraries that the migration will send along; those
         libraries need not exist on the target.
+    :param files_below: the tree's root folder, to describe the contents of the files that it reads too.
     """
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
@@ -49,7 +57,8 @@ def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
     mapped = {m.name for one in facts for m in one.mappings if m.private and _must_exist_on_target(m.name)}
     copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
     folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
-    mapped = (mapped - {c.path for c in copies}) | folders
+    read = read_files.describe(facts, files_below, {c.path for c in copies}) if files_below else []
+    mapped = (mapped - {c.path for c in copies} - {record.path for record in read}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
     sockets = [
         s
@@ -57,6 +66,7 @@ def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
         if s["kind"] != "tcp" or not s["remote"] or real_addresses.flow_of(s)[2::2] in earlier
     ]
     return {
+        "read": [record.to_json() for record in read],
         "platform": platform_info.describe_machine(criu),
         "boot": procfs.boot_id(),
         "processes": job.processes,
@@ -93,9 +103,14 @@ def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
                     }
 
 
-def check_target(required: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
-    """Return the findings that keep a tree from migrating to this node. File contents are compared later,
-    with the pre-copy.
+def check_target(
+    required: Mapping[str, Any], addresses: AddressMap, criu: Criu, root: Root = ROOT
+) -> list[Finding]:
+    """Return the findings about migrating a tree to this node. If there is a pre-copy, that compares the
+    contents of files.
+
+    :param root: the root folder that the tree will have.
+    :raises RestoreRefusedError: it would not get the GPUs, the driver or the RDMA devices that it needs.
     """
     sockets = [{**s, "local": addresses.source_text(s["local"])} for s in required["sockets"]]
     return [
@@ -104,7 +119,17 @@ def check_target(required: Mapping[str, Any], addresses: AddressMap, criu: Criu)
         *_check_memory(required),
         *RestoredTuning(required).findings,
         *_check_files(required),
+        *read_files.compare([FileRecord.from_json(one) for one in required.get("read", ())], root),
+        *(_check_gpus(required, root) if "gpu" in required else ()),
     ]
+
+
+def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
+    yield from check_gpus(required, root)[1]
+    if (names := required["rdma_devices"]) and rdma.available(root) is None:
+        what = "the names of the destination's RDMA devices can't be read; without the job's, the job is lost"
+        fix = f"compare them with {rdma.CLASS}/*/ibdev there"
+        yield Finding("rdma-unchecked", Severity.WARNING, what, f"the job has {', '.join(names)}", fix)
 
 
 def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:

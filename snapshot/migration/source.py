@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.migration.sender import PageSender
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.timing import TakeLimits
 
 _T = TypeVar("_T")
@@ -162,9 +163,19 @@ class MigrationSource:
             found += ShadowBudget(self._first.tree, job, 0).migration_findings()
         return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
 
-    def requirements(self) -> dict[str, Any]:
-        """Return what the tree needs of a target node, as JSON."""
-        return requirements.describe_tree(self._tree_now(), self._criu, self._library_bytes)
+    def requirements(self, *, plan_only: bool = False) -> dict[str, Any]:
+        """Return what the tree needs of a target node, as JSON. Call it after :meth:`preflight`.
+
+        :param plan_only: no pre-copy will follow, which would compare the tree's files.
+        """
+        root = self._last._root_dir if plan_only or not self._pre_copies else None
+        found = requirements.describe_tree(
+            self._tree_now(), self._criu, self._library_bytes, files_below=root
+        )
+        if isinstance(self._last, GpuTreeTake):
+            found |= self._last.gpu_requirements()
+            found["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
+        return found
 
     def sample_changes(self, window: timedelta) -> int:
         """Estimate how many bytes of memory change within `window`, without stopping the job."""

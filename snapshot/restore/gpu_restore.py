@@ -32,7 +32,7 @@ from cw_snapshot.snapshot.gpu.backend import (
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
-from cw_snapshot.snapshot.gpu.pairing import SavedGpu, guess_job_gpus, pair_gpus
+from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, guess_job_gpus, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.restore.arena_restore import RestoredArenas
@@ -56,7 +56,8 @@ class GpuNotRestoredError(CwError):
 class GpusDifferError(RestoreRefusedError):
     """The job can't run on the GPUs of this machine; nothing was started.
 
-    Fix: restore where the job gets as many GPUs as it had, of the same model and with enough free memory.
+    Fix: choose a node where the job gets as many GPUs as it had, of the same model and with enough free
+    memory.
     """
 
     code = "gpus-differ"
@@ -65,8 +66,8 @@ class GpusDifferError(RestoreRefusedError):
 class RdmaDevicesDifferError(RestoreRefusedError):
     """The job's RDMA devices are missing here, and NCCL keeps their names; nothing was started.
 
-    Fix: restore where the job gets devices of these names. If each pod gets others, as with SR-IOV, share the
-    node's devices among its pods instead, or start the job with NCCL_IB_DISABLE=1.
+    Fix: choose a node where the job gets devices of these names. If each pod gets others, as with SR-IOV,
+    share the node's devices among its pods instead, or start the job with NCCL_IB_DISABLE=1.
     """
 
     code = "rdma-devices-differ"
@@ -106,7 +107,7 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
     before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
     if (found := pair_gpus(before, now)) is None:
         evidence = [
-            f"at the take: {', '.join(gpu.name for gpu in before)}",
+            f"the job had: {', '.join(gpu.name for gpu in before)}",
             f"here the job may open: {', '.join(gpu.name for gpu in now) or 'none'}",
         ]
         if own is None:
@@ -125,8 +126,32 @@ def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
     would notice only at the end of the restore.
     """
     if needed and (here := rdma.available(root)) is not None and not set(needed) <= set(here):
-        evidence = [f"at the take: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
+        evidence = [f"the job had: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
         raise RdmaDevicesDifferError(evidence=evidence)
+
+
+def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str, str], list[Finding]]:
+    """Check that a job with this root folder gets the GPUs, the driver and the RDMA devices that it needs.
+    Return a map from each of its GPUs to the one that replaces it (empty for the same GPUs), and warnings.
+
+    :param metadata: a tree's metadata, or what a migration's source says of a running tree in that form.
+    :raises RestoreRefusedError: something is lacking.
+    """
+    now = gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory())
+    pairs, gpu = _replacements(metadata, now), metadata["gpu"]
+    used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
+    if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
+        raise GpusDifferError(evidence=divided)
+    check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")))
+    _check_rdma_devices(metadata.get("rdma_devices", ()), root)
+    found = []
+    if pairs:
+        evidence = ", ".join(f"{old} -> {new}" for old, new in pairs.items() if old != new)
+        found.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))
+    if busy := [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]:
+        what = "other processes use GPUs that the job gets; it is slower there, and fails if they grow"
+        found.append(Finding("gpus-in-use", Severity.WARNING, what, ", ".join(busy), "see nvidia-smi there"))
+    return pairs, found
 
 
 class GpuTreeRestore(TreeRestore):
@@ -141,19 +166,12 @@ class GpuTreeRestore(TreeRestore):
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[FileDecision]]:
-        now = gpu_access.may_open([roots.pid_inside(self._target.root)], CudaBackend.inventory())
-        self._pairs = _replacements(self._metadata, now)
-        stored = self._metadata["gpu"].get("arenas")
-        check_driver_version(other_gpus=bool(self._pairs), arenas=bool(stored))
-        if stored:
+        self._pairs, warnings = check_gpus(self._metadata, self._target.root)
+        if stored := self._metadata["gpu"].get("arenas"):
             self._arenas = RestoredArenas(stored, self._pairs)
             self._arenas.check_room()
-        _check_rdma_devices(self._metadata.get("rdma_devices", ()), self._target.root)
         findings, decisions = super().plan(policy, redirect_to)
-        if self._pairs:
-            evidence = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items() if old != new)
-            findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))
-        return findings, decisions
+        return findings + warnings, decisions
 
     @property
     def _copy_limit(self) -> timedelta:

@@ -130,6 +130,19 @@ class GpuTreeTake(TreeTake):
         """Return a tree's size with what :meth:`preflight` has found out about its GPU memory."""
         return replace(job, gpu_processes=self._cuda_processes, arena_gpus=self.arena_gpus)
 
+    @property
+    def bytes_by_gpu(self) -> dict[str, int]:
+        """The job's memory on each of its GPUs, by UUID. Known after :meth:`preflight`."""
+        return {gpu.uuid: gpu.used for gpu in self._gpus}
+
+    def gpu_requirements(self) -> dict[str, Any]:
+        """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
+        :meth:`metadata`; nothing if it uses no GPU.
+        """
+        gpus = [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._gpus]
+        found = {"gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu}, "job_gpus": list(self.bytes_by_gpu)}
+        return {**found, "rdma_devices": list(self._rdma)} if gpus else {}
+
     def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
         return CudaBackend(users, self._guard_log)
 

@@ -59,8 +59,8 @@ def test_pairs(metadata: dict[str, Any], now: list[GpuDevice], expected: str) ->
     ("metadata", "now", "evidence"),
     [
         (taken("ab", "a"), [], "may open: none"),
-        (taken("ab", "ab", a=5), here("a"), "at the take: H100, H100"),
-        (taken("aB", "aB"), here("xy"), "at the take: H100, L4"),
+        (taken("ab", "ab", a=5), here("a"), "the job had: H100, H100"),
+        (taken("aB", "aB"), here("xy"), "the job had: H100, L4"),
         (taken("ab", "ab", a=50), here("ab", a=10), "a: 51200 MiB are needed"),
         (taken("ab", "ab", a=50, b=50), here("xy", y=10), "y: 51200 MiB are needed"),
         (taken("abcd", c=20), here("xy"), "older snapshot names all GPUs of its node; 1 held"),

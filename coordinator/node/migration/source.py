@@ -81,7 +81,7 @@ class SourceParticipant(MigrationParticipant):
     def _plan(self) -> SourcePlanResult:
         self._findings += self._tree.preflight(self._job)
         return {
-            "outline": cast(OutlineJson, self._tree.requirements()),
+            "outline": cast(OutlineJson, self._tree.requirements(plan_only=self._request.plan_only)),
             "record": cast(JobRecordJson, asdict(self._record)),
             "lease": lease_of(self._context.store, self._record),
             "port": self._stream.port,

@@ -56,6 +56,15 @@ class PauseResult(TypedDict):
     pause_seconds: float
 
 
+class GpuPauseFigures(TypedDict):
+    """What a source predicts about the pause of a migration with GPUs."""
+
+    seconds: dict[str, float]
+    """The parts `nccl`, `gpus`, `driver` and `criu`. The coordinator adds the time on the link."""
+    assumed: list[str]
+    """The parts that a take would have measured, if there had been one."""
+
+
 class TreeFigures(TypedDict, total=False):
     """The byte counts and times measured for one migrating tree. The keys are the same as in the report of
     `cw-snapshot migrate`.
@@ -66,6 +75,8 @@ class TreeFigures(TypedDict, total=False):
     bytes: int
     changing_bytes: int
     link_bytes_per_second: int
+    gpu_bytes: int
+    gpu_pause: GpuPauseFigures
     # From the source, at the end:
     ahead_bytes: int
     changed_bytes: int

@@ -62,7 +62,7 @@ class LargeFiles:
         their total size in bytes. :meth:`prefetch` then reads them ahead.
         """
         self.outputs = outputs
-        found = [record for one in processes for record in _writable_files(one)] if self._budget else []
+        found = [record for one in processes for record in writable_files(one)] if self._budget else []
         self._expected = self.choose(found, tmpfs_below(self._root))
         return sum(record.size for record in self._expected)
 
@@ -101,7 +101,7 @@ class LargeFiles:
         return self._buffers.pop(path, None)
 
 
-def _writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
+def writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
     """Yield a record for each file that a running process has open or mapped for writing."""
     base = procfs.PROC / str(one.member.pid)
 

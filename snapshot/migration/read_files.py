@@ -1,0 +1,86 @@
+"""Comparing the files that a running tree only reads with those on a migration's target, before the pause.
+
+A pre-copy learns these files from its dump. A plan has no dump, and neither has a migration without a
+pre-copy, so here they are found through /proc. The dump in the pause decides again, about the files that the
+job has by then.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from cw_snapshot.snapshot.files.build_ids import build_id
+from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.library_builds import LIBRARIES
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, with_stat
+from cw_snapshot.snapshot.files.restore import projected_volumes
+from cw_snapshot.snapshot.files.restore.comparison import decide_all
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
+from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, add_digests, copied_after_pause
+from cw_snapshot.snapshot.files.take.large_files import writable_files
+from cw_snapshot.snapshot.findings import Finding, refusal
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+
+_LATER = "in the pause"
+"""Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""
+
+
+def describe(processes: Sequence[ProcessInfo], root: Root, sent: Collection[str] = ()) -> list[FileRecord]:
+    """Return a record, with a build-id or a hash, of each regular file that the processes have open or mapped
+    for reading only.
+
+    :param sent: the paths of libraries that the migration sends along.
+    """
+    written = {record.path for one in processes for record in writable_files(one)}
+    paths = {name for one in processes for name in one.files if name.startswith("/")} - written - set(sent)
+    travels, found = _travels_with_container(root), list[FileRecord]()
+    for path in sorted(paths):
+        if path.startswith(KERNEL_FS_PREFIXES) or travels(path):
+            continue
+        with suppress(OSError), open_path(path, root) as file:  # criu carries a deleted file
+            record = with_stat(FileRecord(len(found), path, os.O_RDONLY, 0, 0, 0), file.stat)
+            if stat.S_ISREG(record.mode):
+                found.append(replace(record, build_id=build_id(file.path)))
+    copied = {record.path for record in copied_after_pause(found)}
+    return [
+        replace(record, carried=_LATER) if record.path in copied else record
+        for record in add_digests(CapturedFiles(found, {}), root)
+    ]
+
+
+def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
+    """Yield a refusal for each of the files from :func:`describe` that is missing or different here."""
+    if isinstance(root, ContainerRoot):
+        moved = projected_volumes.new_paths((record.path for record in records), root)
+        records = [replace(record, path=moved.get(record.path, record.path)) for record in records]
+    what = "a file that the job reads is missing or different on the destination"
+    for decision in decide_all(records, FilePolicy.REWIND, root=root):
+        if decision.act is FileAction.REFUSE:
+            evidence = f"{decision.record.path}: {decision.why}"
+            code = "file-differs" if decision.inode else "file-missing"
+            yield refusal(code, what, evidence, "copy it there with its times (`rsync -a`)")
+
+
+def _travels_with_container(root: Root) -> Callable[[str], bool]:
+    """Return a test for the paths that a container's migration sends: what the container has written, and our
+    libraries in the folder of cw-standby.
+    """
+    if not isinstance(root, ContainerRoot):
+        return lambda _: False
+    own = areas.of_container(root)
+
+    def travels(path: str) -> bool:
+        if PurePosixPath(path).name in LIBRARIES:
+            return True
+        if not own.is_stored(path):
+            return False
+        return root.upper is None or areas.innermost(path, own.points) != "/" or exists(path, root.upper)
+
+    return travels
