@@ -8,7 +8,7 @@ LOSS_CAUSES = {
     "silent": "does not answer",
     "broken": "was declared broken",
     "vanished": "answers, but its part of the job is gone without an exit status, as after a reboot",
-    "unfinished": "is healthy, but an earlier restore of the job did not finish there",
+    "unfinished": "is healthy, but an earlier restore or migration of the job did not finish there",
 }
 """Why a node's tree does not run, by the codes in a recovery's `causes`. Each follows the node's name."""
 

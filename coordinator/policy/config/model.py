@@ -263,11 +263,19 @@ class MigrateConfig(_Section):
     slow_for: Duration = timedelta(minutes=2)
     command: HookCommand | None = None
     """A health check that prints `NODE REASON` for each unhealthy node."""
+    live_gpu: bool = False
+    """Migrate jobs on GPUs live, instead of stopping and restoring them. If that loses the job, its newest
+    snapshot is restored. Needs `gpu: true` and a schedule.
+    """
+    gpu_max_pause: Interval | None = None
+    """The longest pause of such a migration; by default 10m. The policy's `max_pause` does not apply."""
 
     @model_validator(mode="after")
     def _consistent(self) -> MigrateConfig:
         if ("command" in self.on) != bool(self.command):
             raise ValueError("`on: [command]` and the field `command` need each other")
+        if self.gpu_max_pause and not self.live_gpu:
+            raise ValueError("gpu_max_pause does nothing without `live_gpu: true`")
         if not 2 * self.every <= self.window <= _HOUR:
             raise ValueError("window must be at least twice `every`, and at most 1h")
         return self

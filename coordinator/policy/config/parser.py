@@ -109,6 +109,9 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         recover = policy.recover or document.defaults.recover
         if on_loss == "recover" and recover and recover.failed_gpus and not (moves and "gpu" in moves.on):
             yield ("policies", index, "recover"), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
+        gpu = document.defaults.gpu if policy.gpu is None else policy.gpu
+        if moves and moves.live_gpu and not (gpu and schedule):
+            yield ("policies", index, "migrate"), "live_gpu needs `gpu: true`, and a schedule for snapshots"
         if policy.spares and on_loss != "recover" and not moves:
             yield ("policies", index, "spares"), "does nothing without `on_node_loss: recover` or `migrate`"
         if policy.selector.scheduler == "kubernetes" and (policy.on_node_loss == "recover" or policy.migrate):

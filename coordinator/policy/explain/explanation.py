@@ -189,6 +189,10 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         left = migrations_left(state, migrate, now.ticks)
         signs = ", ".join(migrate.on)
         yield f"would be migrated on {signs}; {left} of {migrate.per_hour} migrations left this hour"
+        if migrate.live_gpu:
+            yield "on GPUs it would migrate live once it has a snapshot, which is restored if that fails"
+        elif rules.gpu:
+            yield "on GPUs it would be stopped and restored; `live_gpu` would migrate it live"
     yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -29,12 +29,13 @@ from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
+from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
 from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError
 
 _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
@@ -108,6 +109,15 @@ class HealthChecker:
 
     def find_job(self, job: str) -> ClusterJob | None:
         return self._jobs.find(job)
+
+    def has_snapshot(self, job: ClusterJob) -> bool:
+        """Return whether this incarnation of a job came from a snapshot, or this machine has taken it."""
+        return bool(job.restored_from or last_snapshot(self._settings.state_dir, job.id, job.started))
+
+    def mark_unfinished(self, job: ClusterJob) -> None:
+        """Note in a failed job's record that a migration has left it so. `recover` then restores it."""
+        with suppress(BusyError), self._jobs.lock(job.id):
+            self._jobs.update(job, leaving=job.nodes[:1])
 
     def is_locked(self, job: str) -> bool:
         return self._jobs.is_changing(job)

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationA
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT
 
 _REASON = "sick node"
 _LOCK_WAIT_ALERT = 600.0
@@ -151,6 +152,9 @@ class AutoMigration:
             "--or-restart",
         ]
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
+        if rules.live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
+            limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT
+            words += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
         if rules.drain_source and (ours := [str(s) for s in issues if s.sign != "drain"]):
             words += ["--drain", ours[0]]
         trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}

@@ -102,6 +102,8 @@ class AutoRecovery:
         now = supervisor.ticks
         supervisor.lost = liveness.lost if watched else ()
         if supervisor.state.moving and not supervisor.acting:
+            if liveness.failed and liveness.ended and await self._roll_back(job):
+                return
             rules = await self._rules_after_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
         if rules is None or liveness.ended:
@@ -162,6 +164,19 @@ class AutoRecovery:
         return replace(
             liveness, ended=not found.unknown or supervisor.ticks - self._unread_since > _SENSOR_TIMEOUT
         )
+
+    async def _roll_back(self, job: ClusterJob) -> bool:
+        """Have a job recovered that has failed in a live migration of GPUs, as when its NCCL communicators
+        did not come up. Return False if the policy makes no such migrations.
+
+        A failure on nodes that all answer would otherwise count as the job's own end.
+        """
+        supervisor, moves = self._supervisor, self._supervisor.rules.migrate
+        if not (moves and moves.live_gpu):
+            return False
+        supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
+        await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
+        return True
 
     async def _rules_after_migration(self, job: ClusterJob, liveness: Liveness) -> RecoverConfig | None:
         """Return the recovery rules that apply after a migration attempt, or None if the job is not to be
