@@ -115,6 +115,10 @@ class FinalDump(_MigrationDump):
     _table = ""
     _on_frozen: Callable[[], None]
 
+    def expected_files(self) -> dict[str, Any]:
+        """After :meth:`preflight`, return the summary of the files that the tree's container has written."""
+        return self._files.expected_metadata()
+
     def open(self) -> None:
         super().open()
         with self._network():
@@ -174,7 +178,8 @@ class FinalDump(_MigrationDump):
             carried, stored = self._files.capture_changes(first.records, self._images, self._root_facts), {}
         self.notes += repairs.after_pause(self._images)
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
-        metadata = self._describe(self._files.records) | stored
+        assert self._namespaces is not None
+        metadata = self._describe(self._files.records) | stored | self._namespaces.metadata(self._images)
         return ImageBundle(metadata, read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:

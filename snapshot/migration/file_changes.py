@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
-from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
 from cw_snapshot.snapshot.native import native_dir
 
 _DIVERTED_SUFFIX = ".cw-arriving"
@@ -47,7 +48,7 @@ class SocketDivertingCriu(Criu):
         return super().command(*args, preload=Path(f"{preload}:{ours}") if preload else ours)
 
 
-def divert_socket(path: str, owner: Credentials | None) -> None:
+def divert_socket(path: str, owner: Credentials | None, root: Root = ROOT) -> None:
     """Make the restoring criu bind the unix socket of this path in a temporary folder beside it, because the
     migration's source may use the path until the commit.
 
@@ -55,38 +56,42 @@ def divert_socket(path: str, owner: Credentials | None) -> None:
     """
 
     def make() -> None:
-        with open_path(Path(path).parent) as folder:
+        with open_path(Path(path).parent, root) as folder:
             os.mkdir(Path(path).name + _DIVERTED_SUFFIX, 0o700, dir_fd=folder.fd)
 
-    drop_sockets([path], owner)  # left by a migration that was killed
+    drop_sockets([path], owner, root)  # left by a migration that was killed
     call_as(owner, make)
 
 
-def publish_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
+def publish_sockets(paths: Iterable[str], owner: Credentials | None, root: Root = ROOT) -> None:
     for path in paths:
-        call_as(owner, partial(_publish, path))
+        call_as(owner, partial(_publish, path, root))
 
 
-def _publish(path: str) -> None:
+def _publish(path: str, root: Root) -> None:
     """Rename a restored unix socket from its temporary folder to its real `path`, after the migration's
     commit. If the socket is gone, or the job's owner may no longer write to the folder, the job goes on
     without that path.
     """
     lost = suppress(FileNotFoundError, PermissionError)
-    with lost, open_path(Path(path).parent) as folder, open_path(path + _DIVERTED_SUFFIX) as aside:
+    with (
+        lost,
+        open_path(Path(path).parent, root) as folder,
+        open_path(path + _DIVERTED_SUFFIX, root) as aside,
+    ):
         os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
 
 
-def drop_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
+def drop_sockets(paths: Iterable[str], owner: Credentials | None, root: Root = ROOT) -> None:
     """Remove the temporary folders in which criu bound the unix sockets of these paths on a migration's
     target. Only sockets and folders are deleted, never a regular file.
     """
     for path in paths:
-        call_as(owner, partial(_drop, path))
+        call_as(owner, partial(_drop, path, root))
 
 
-def _drop(path: str) -> None:
-    with suppress(OSError), open_path(Path(path).parent) as folder:
+def _drop(path: str, root: Root) -> None:
+    with suppress(OSError), open_path(Path(path).parent, root) as folder:
         aside = Path(path).name + _DIVERTED_SUFFIX
         for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
             for name in {_SOCKET, Path(path).name}.intersection(others):
@@ -97,22 +102,22 @@ def _drop(path: str) -> None:
         os.rmdir(aside, dir_fd=folder.fd)
 
 
-def commit(made: Iterable[CreatedPath]) -> None:
+def commit(made: Iterable[CreatedPath], root: Root = ROOT) -> None:
     """After a migration's commit, delete the backups of the files in /dev/shm that the target replaced.
     Backups of other files stay beside the new ones, as after a restore.
     """
     for one in made:
         if one.aside and one.path.startswith("/dev/shm/"):
-            with suppress(OSError), open_path(Path(one.path).parent) as folder:
+            with suppress(OSError), open_path(Path(one.path).parent, root) as folder:
                 os.unlink(one.aside, dir_fd=folder.fd)
 
 
-def undo(made: Sequence[CreatedPath]) -> None:
+def undo(made: Sequence[CreatedPath], root: Root = ROOT) -> None:
     """After an aborted migration, remove the files and folders that the target created, unless somebody has
     replaced them since, and put back the files that they replaced.
     """
     for one in sorted(made, reverse=True):  # folders after their content
-        with suppress(OSError), open_path(Path(one.path).parent) as folder:
+        with suppress(OSError), open_path(Path(one.path).parent, root) as folder:
             path = folder.path / Path(one.path).name
             if (now := path.lstat()).st_ino != one.inode:
                 continue

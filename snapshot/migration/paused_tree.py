@@ -9,22 +9,29 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers.namespaces import root_of
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.container.changes_restore import mark_used
 from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
 from cw_snapshot.snapshot.network import lock, netns
 from cw_snapshot.snapshot.network.translation.route_records import top_process
+from cw_snapshot.snapshot.runtimes import lookup
 
 _POLL = 0.0005
 _EXIT = timedelta(minutes=2)
@@ -112,6 +119,8 @@ class PausedTree:
     """
     network: int = 0
     """The inode of the network namespace that has :attr:`table`; 0 for ours."""
+    into: Placeholder | None = None
+    """On a migration's target, the standby in whose container the tree's paths are; None on the host."""
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
@@ -159,6 +168,7 @@ class PausedTree:
             made,
             Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
             data.get("network", 0),
+            Placeholder(**into) if (into := data.get("into")) else None,
         )
 
     @property
@@ -175,6 +185,22 @@ class PausedTree:
             return
         with netns.network_numbered(self.network, (p.pid for p in self.processes)) as found:
             yield found
+
+    def _change_files(self, change: Callable[[Root], None]) -> None:
+        """Call `change` with the tree's root folder, unless that is of a container which has ended."""
+        if self.into is None:
+            change(ROOT)
+            return
+        standby = PausedProcess(self.into.pid, self.into.starttime)
+        try:
+            container = lookup.of_pid(standby.pid) if self._same_boot() and standby.state() != "X" else None
+            root = container and root_of(standby.pid, container)
+        except (CwError, OSError):
+            if not standby.is_dying():
+                raise
+            return
+        if root and not standby.is_dying():
+            change(root)
 
     def _same_boot(self) -> bool:
         return self.boot == procfs.boot_id()
@@ -199,7 +225,8 @@ class PausedTree:
         """Move the tree's unix sockets from their temporary folders to their real paths, and stop dropping
         the packets of its connections.
         """
-        file_changes.publish_sockets(self.sockets, self.owner)
+        if self.sockets:
+            self._change_files(partial(file_changes.publish_sockets, self.sockets, self.owner))
         with self._at_table() as locked:
             if locked:
                 lock.release(self.table)
@@ -212,39 +239,41 @@ class PausedTree:
 
     def commit_files(self) -> None:
         """After a migration's commit, remove what the target kept only in case of an abort: the temporary
-        folders of the tree's unix sockets, and the backups of replaced files in /dev/shm.
+        folders of the tree's unix sockets, and the backups of replaced files in /dev/shm. A container is
+        marked as one in which a job has run.
         """
-        file_changes.drop_sockets(self.sockets, self.owner)
-        file_changes.commit(self.made)
 
-    def discard(self, limit: timedelta = _EXIT) -> None:
+        def commit(root: Root) -> None:
+            file_changes.drop_sockets(self.sockets, self.owner, root)
+            as_its_user(root, partial(file_changes.commit, self.made, root))
+            if isinstance(root, ContainerRoot):
+                mark_used(root)
+
+        self._change_files(commit)
+
+    def _undo_files(self, root: Root) -> None:
+        file_changes.drop_sockets(self.sockets, self.owner, root)
+        if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
+            as_its_user(root, partial(file_changes.undo, self.made, root))
+
+    def discard(self, limit: timedelta = _EXIT, *, spare_init: bool = False) -> None:
         """Kill this paused copy of a migrating tree, because the tree runs on the other node. The remote ends
         of its TCP connections get no FIN or reset, now or later. Files that the migration created for it here
         are removed, and those that they replaced are put back.
 
+        :param spare_init: let cw-init see the tree's end, and report it to the container's standby.
         :raises TreeLingersError: a process has not exited in time; call again later.
         """
         if self._same_boot():
             with self._at_table() as locked:
                 if locked:
                     lock.close_silently(self.table, [p.pid for p in self.processes if p.state() not in "ZX"])
-                self._kill(limit)
+                # cw-init first, or it would record that the job has ended.
+                init = [] if spare_init else [PausedProcess(self.init, self.init_starttime)]
+                _kill([*init, *self.processes], limit)
                 if locked:
                     lock.release(self.table)
-        file_changes.drop_sockets(self.sockets, self.owner)
-        file_changes.undo(self.made)
-
-    def _kill(self, limit: timedelta) -> None:
-        # cw-init first, or it would record that the job has ended.
-        doomed = [PausedProcess(self.init, self.init_starttime), *self.processes]
-        for process in doomed:
-            process.send(signal.SIGKILL)
-        deadline = time.monotonic() + limit.total_seconds()
-        for process in doomed:
-            while process.state() not in "ZX":
-                if time.monotonic() > deadline:
-                    raise TreeLingersError(pid=process.pid)
-                time.sleep(10 * _POLL)
+        self._change_files(self._undo_files)
 
     def undo_file_changes(self) -> bool:
         """Remove the files and socket folders that a migration's target created for this tree, when the
@@ -255,10 +284,19 @@ class PausedTree:
         """
         if self._same_boot() and PausedProcess(self.init, self.init_starttime).state() not in "ZX":
             return False
-        file_changes.drop_sockets(self.sockets, self.owner)
-        if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
-            file_changes.undo(self.made)
+        self._change_files(self._undo_files)
         return True
+
+
+def _kill(doomed: Sequence[PausedProcess], limit: timedelta) -> None:
+    for process in doomed:
+        process.send(signal.SIGKILL)
+    deadline = time.monotonic() + limit.total_seconds()
+    for process in doomed:
+        while process.state() not in "ZX":
+            if time.monotonic() > deadline:
+                raise TreeLingersError(pid=process.pid)
+            time.sleep(10 * _POLL)
 
 
 def _is_off_cpu(pid: int, tid: int) -> bool:

@@ -15,18 +15,20 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.descriptors import needs, node_findings
+from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.restore.file_changes import backup_name
-from cw_snapshot.snapshot.files.restore.rules import FileAction
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take.required_paths import PathKind
-from cw_snapshot.snapshot.findings import merge_similar
+from cw_snapshot.snapshot.findings import merge_similar, refusals
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path
 from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
-from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.batches import (
     BatchDecoder,
@@ -42,6 +44,7 @@ from cw_snapshot.snapshot.migration.target_files import TargetFiles, raise_if_re
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
+from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.timing import RestoreLimits
 
@@ -63,6 +66,7 @@ class _TargetRestore(TreeRestore):
 
     sockets: tuple[str, ...] = ()
     made: tuple[CreatedPath, ...] = ()
+    into: Placeholder | None = None
     _record: Callable[[PausedTree], None]
 
     def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool, first: bool) -> None:
@@ -75,18 +79,17 @@ class _TargetRestore(TreeRestore):
         """
         bundle.write_images(self.images)
         files.carried |= bundle.carried
-        decisions = files.decide(self._files.records, self._metadata, running=running)
+        records = self._files.plan_container(FilePolicy.REWIND)
+        decisions = files.decide(records, self._metadata, running=running)
         raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
         new = [d.record for d in self._files.decisions if d.creates and not d.record.is_own_binary]
-        self._require_trust(privileges.needed_by_plan(self._metadata, new, self.owner))
+        self._require_trust(self._target.plan_needs_trust(self._metadata, new, self.owner))
         if first:  # else prepare() does it
-            self._require_trust(privileges.needed_by_images(self.images, self.owner))
-            needed = needs.from_images(self.images)
-            lacking = [
-                *node_findings.findings(needed, ROOT),
-                *self._files.lock_conflicts(needed.locks),
-                *self._kernel.plan(),
-            ]
+            self._require_trust(self._target.images_need_trust(self.images, self.owner))
+            needed, lacking = needs.from_images(self.images), refusals(self._target.findings())
+            with self._target.network():
+                lacking += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
+            lacking += self._files.lock_conflicts(needed.locks)
             if lacking:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
             self._old.write_copies(self._files.decisions, files.write_file, self.images)
@@ -103,11 +106,12 @@ class _TargetRestore(TreeRestore):
         """Put the job's files in place as a restore does (:meth:`prepare`), and call `record` with what is
         needed to undo that if the migration aborts.
         """
+        root = self._target.root
         coming = [
             CreatedPath(
                 d.record.path,
                 d.inode,
-                backup_name(d.record.path, self._name) if d.act is FileAction.REWRITE else "",
+                backup_name(d.record.path, self._name, root) if d.act is FileAction.REWRITE else "",
             )
             for d in (*self._files.decisions, *self._files.place_decisions)
             if d.creates and d.act is not FileAction.REDIRECT
@@ -118,9 +122,12 @@ class _TargetRestore(TreeRestore):
         finally:
             for one in set(coming):
                 with suppress(OSError):
-                    if (inode := os.lstat(one.path).st_ino) != one.inode:
+                    if (inode := lstat_path(one.path, root).st_ino) != one.inode:
                         self.made += (one._replace(inode=inode),)
         self.sockets = tuple(p.path for p in self._files.places if p.need is PathKind.SOCKET)
+        if self.sockets and isinstance(root, ContainerRoot):  # the source can share only its volumes
+            own = areas.of_container(root)
+            self.sockets = tuple(path for path in self.sockets if not own.is_stored(path))
         self._record = record
         if self.launched is not None:
             self._record_and_divert(self.launched)
@@ -135,20 +142,26 @@ class _TargetRestore(TreeRestore):
         if self.sockets or self.made:
             init = procfs.read_stat(launched.init)
             left = self.sockets, self.made, self._access.who
-            self._record(PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
+            self._record(
+                PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left, into=self.into)
+            )
         for path in self.sockets:
-            file_changes.divert_socket(path, self._access.who)
+            file_changes.divert_socket(path, self._access.who, self._target.root)
 
     def detach_paused(self) -> PausedTree:
         tree = self.detach()
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
         paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
-        return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who)
+        return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who, into=self.into)
+
+    def undo_container_files(self) -> None:
+        self._files.abort()
 
     def abort(self) -> None:
         super().abort()
-        file_changes.drop_sockets(self.sockets, self._access.who)
-        file_changes.undo(self.made)
+        root = self._target.root
+        file_changes.drop_sockets(self.sockets, self._access.who, root)
+        as_its_user(root, partial(file_changes.undo, self.made, root))
 
 
 class MigrationTarget:
@@ -159,6 +172,8 @@ class MigrationTarget:
 
     :param pre_copies: False if the source sends one skeleton only. Nothing is then made before
         :meth:`rebuild`, and no page is accepted before its process exists, so none waits in our memory.
+    :param container: where a tree that runs in a container goes. It has no pre-copy, whose pages would not
+        be charged to that container.
     """
 
     _paused: PausedTree
@@ -179,8 +194,11 @@ class MigrationTarget:
         trust: bool = False,
         number: int = 0,
         pre_copies: bool = True,
+        container: ContainerTarget | None = None,
+        builds: Path | None = None,
     ) -> None:
-        self._pre_copies = pre_copies
+        self._pre_copies = pre_copies and container is None
+        self._into = container.placeholder if container else None
         self._begin = partial(
             _TargetRestore,
             criu=file_changes.SocketDivertingCriu(**asdict(criu)),
@@ -196,9 +214,11 @@ class MigrationTarget:
             trust=trust,
             number=number,
             table=lock.migration_table(name),
+            into=self._into,
+            builds=builds,
         )
         self._limits = limits
-        self._files = TargetFiles(str(log))
+        self._files = TargetFiles(str(log), container.root if container else ROOT)
         self._unpacker = BatchDecoder()
         self._restore: _TargetRestore | None = None
         self._changed = threading.Condition()
@@ -274,6 +294,7 @@ class MigrationTarget:
         self.metadata, first = bundle.metadata, self._restore is None
         if self._restore is None:
             self._restore = self._begin(bundle.metadata)
+            self._restore.into = self._into
             self._restore.image_sinks({})
         else:
             self._restore.discard_images(bundle.metadata)
@@ -333,6 +354,13 @@ class MigrationTarget:
         """
         assert self._restore is not None, "pre_copy() comes first"
         self._restore.dismiss_guard()
+
+    def undo_container_files(self) -> None:
+        """After an abort that has followed :meth:`dismiss_guard`, take the files of the old container out of
+        the new one again. Call it once the tree is discarded.
+        """
+        if self._into and self._restore:
+            self._restore.undo_container_files()
 
     def end(self) -> None:
         """Remove the migration's temporary files. The tree stays as it is, and so does the nftables table

@@ -22,7 +22,8 @@ from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path, open_path
 
 
 class FilesNotThereError(CwError):
@@ -64,10 +65,11 @@ class TargetFiles:
     """Compares a migrating tree's files with those on this node, and writes the ones that were sent along.
 
     :param own_log: the path of the job's log on this node.
+    :param root: the folder that the tree will see as `/`.
     """
 
-    def __init__(self, own_log: str) -> None:
-        self._own_log = own_log
+    def __init__(self, own_log: str, root: Root = ROOT) -> None:
+        self._own_log, self._root = own_log if root == ROOT else "", root
         self._checked: dict[object, FileDecision] = {}
         self.carried: dict[str, FileContents] = {}
 
@@ -93,7 +95,7 @@ class TargetFiles:
                     first.build_id,
                     first.digest,
                     first.carried,
-                    _version(first.path),
+                    _version(first.path, self._root),
                 )
                 decision = self._checked[key] = self._checked.get(key) or self._decide_like_restore(
                     first, metadata
@@ -105,13 +107,19 @@ class TargetFiles:
 
     def _decide_like_restore(self, record: FileRecord, metadata: Mapping[str, Any]) -> FileDecision:
         outputs, locked = outputs_of(metadata["stdio"]), metadata.get(locked_files.KEY)
-        return decide_all([record], FilePolicy.REWIND, own_log=self._own_log, outputs=outputs, locked=locked)[
-            0
-        ]
+        (decision,) = decide_all(
+            [record],
+            FilePolicy.REWIND,
+            own_log=self._own_log,
+            outputs=outputs,
+            root=self._root,
+            locked=locked,
+        )
+        return decision
 
     def _decide_written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> FileDecision:
         shared = replaceable = False
-        with suppress(OSError), open_path(record.path) as file:
+        with suppress(OSError), open_path(record.path, self._root) as file:
             if stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat):
                 # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
                 os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
@@ -129,7 +137,7 @@ class TargetFiles:
                 if (
                     not shared
                     and record.path in metadata.get(locked_files.KEY, ())
-                    and locked_files.is_locked(record.path, ROOT)
+                    and locked_files.is_locked(record.path, self._root)
                 ):
                     return FileDecision(
                         record, FileAction.REFUSE, "it differs, and a process there has locked it"
@@ -150,13 +158,14 @@ class TargetFiles:
 
     def write_file(self, record: FileRecord, fd: int) -> None:
         """Write the content that the source has sent for a file to `fd`."""
-        os.ftruncate(fd, record.size)
-        write_pieces(fd, self.carried[record.carried].parts)
+        content = self.carried[record.carried]
+        os.ftruncate(fd, content.size)
+        write_pieces(fd, content.parts)
 
 
-def _version(path: str) -> object:
+def _version(path: str, root: Root) -> object:
     try:
-        now = os.lstat(path)
+        now = lstat_path(path, root)
     except OSError:
         return None
     return now.st_ino, now.st_size, now.st_ctime_ns

@@ -81,13 +81,8 @@ class RestoredFiles:
         prevents the restore.
         """
         self._redirect_to = redirect_to
-        if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
-            self._changes = RestoredChanges(self._metadata, self._root, policy)
-            self.findings = self._changes.plan()
-            self._access.carried = self._changes.held
-        records = [r for r in self.records if not (self._libraries and r.id in self._libraries.supplied)]
         found = decide_all(
-            [r for r in records if not (self._changes and r.path in self._changes.held)],
+            self.plan_container(policy),
             policy,
             redirect_to=redirect_to,
             own_log=own_log if self._root == ROOT else "",
@@ -97,6 +92,17 @@ class RestoredFiles:
         )
         refuse_if_needed(decisions := self.complete_decisions(found))
         return decisions
+
+    def plan_container(self, policy: FilePolicy) -> list[FileRecord]:
+        """Plan to restore what the job's container had written, and our libraries in it. Return the records
+        of the remaining files, which need a decision each.
+        """
+        if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
+            self._changes = RestoredChanges(self._metadata, self._root, policy)
+            self.findings = self._changes.plan()
+            self._access.carried = self._changes.held
+        records = [r for r in self.records if not (self._libraries and r.id in self._libraries.supplied)]
+        return [r for r in records if not (self._changes and r.path in self._changes.held)]
 
     def complete_decisions(
         self, found: Sequence[FileDecision], *, only_changes: bool = False

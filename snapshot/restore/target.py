@@ -173,7 +173,7 @@ class ContainerTarget(RestoreTarget):
             self._inherits_label = lsm.must_inherit(self._label)
             if (container := lookup.of_pid(into.pid)) is None:
                 raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")
-            self.container = container
+            self.container, self.placeholder = container, into
             self.root = root_of(into.pid, container)
 
     @contextmanager

@@ -76,6 +76,10 @@ class TakenFiles:
         """
         return self._changes.preflight() if self._changes else []
 
+    def expected_metadata(self) -> dict[str, Any]:
+        """After :meth:`preflight`, return the summary of the files that the job's container has written."""
+        return self._changes.expected_metadata() if self._changes else {}
+
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
         """Estimate how many bytes of large files that the job writes will be copied during the pause."""
         return self._large.predict(processes, outputs_of(job.stdio))

@@ -71,11 +71,16 @@ class ContainerLimits:
 
         :raises ContainerTooSmallError: the tree can't fit.
         """
-        needed, swap = restored_bytes(streams.values()), cgroups.swap_left(self._folders)
+        threads = sum(process.get("threads", 1) for process in metadata["processes"])
+        self.require(restored_bytes(streams.values()), threads)
+
+    def require(self, needed: int, threads: int) -> None:
+        """As :meth:`check`, for a tree of so many bytes and threads."""
+        swap = cgroups.swap_left(self._folders)
         if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
             why = f"it needs at least {-(-needed // _MIB)} MiB of memory besides what the container uses now"
             raise ContainerTooSmallError(why=why, limit="memory", evidence=short)
-        tasks = _OUR_TASKS + sum(process.get("threads", 1) for process in metadata["processes"])
+        tasks = _OUR_TASKS + threads
         if short := [str(group) for group in self._tasks if group.limit - group.tasks < tasks]:
             why = f"its restore needs at least {tasks} more tasks"
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)

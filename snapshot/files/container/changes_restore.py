@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.container.areas import innermost, of_container
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
 from cw_snapshot.snapshot.files.container.changes_format import (
     DATA,
     FOLDERS,
@@ -65,10 +65,8 @@ class RestoredChanges:
         self._summary = ChangesSummary.of(metadata)
         self._root = root
         self._policy = policy
-        self._areas = areas = of_container(root)
-        # A pod's /dev/shm outlives its containers; /dev does not.
-        own = ["/"] if "/" in areas.carried else ["/dev"] if areas.own_dev else areas.carried
-        self._marked = next(iter(own), None)
+        self._areas = of_container(root)
+        self._marked = _marked_folder(self._areas)
         self._opened = ExitStack()
         self._writer: ChangeWriter | None = None
         self._begun = 0
@@ -164,9 +162,7 @@ class RestoredChanges:
         self._writer = None
         self._opened.close()
         if running:
-            with suppress(OSError):  # the container may have ended with its job
-                self._mark(_RAN, 1)
-                self._mark(_BEGUN, 0)
+            mark_used(self._root, self._areas)
 
     def _begin(self) -> ChangeWriter:
         tops = {
@@ -278,6 +274,21 @@ class RestoredChanges:
         with open_path(self._marked, self._root) as folder:
             os.setxattr(folder.path, name, b"%d" % value)
             return os.fstat(folder.fd).st_ctime_ns
+
+
+def _marked_folder(areas: WritableAreas) -> str | None:
+    # A pod's /dev/shm outlives its containers; /dev does not.
+    own = ["/"] if "/" in areas.carried else ["/dev"] if areas.own_dev else areas.carried
+    return next(iter(own), None)
+
+
+def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
+    """Record that a restore into a container is complete, and that its job has run there."""
+    with suppress(OSError):  # the container may have ended with its job
+        if marked := _marked_folder(areas or of_container(root)):
+            with open_path(marked, root) as folder:
+                os.setxattr(folder.path, _RAN, b"1")
+                os.setxattr(folder.path, _BEGUN, b"0")
 
 
 def _refuse(lines: list[str]) -> None:

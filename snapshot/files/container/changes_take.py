@@ -344,6 +344,7 @@ class TakenChanges:
         self._final_scan: Future[None] | None = None
         self._reported: list[Finding] = []
         self._data_bytes = 0
+        self._survey = self._new_scan(_ReadScope.NOTHING)
 
     def _new_scan(self, reads: _ReadScope, mapped: Collection[int] = ()) -> _ChangeScan:
         return _ChangeScan(reads, self._most_bytes, self._begun_ns, self._cancelled, mapped)
@@ -361,7 +362,7 @@ class TakenChanges:
             Finding("container-files-left", Severity.WARNING, what, p, fix) for p in self._areas.left_out
         ]
         try:
-            self._run(scan := self._new_scan(_ReadScope.NOTHING))
+            self._run(scan := self._survey)
         except ChangesNotCarriedError as error:
             what = "the snapshot can't store the files that the container has written"
             return [
@@ -374,6 +375,10 @@ class TakenChanges:
             found.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))
         self._reported = scan.losses()
         return found + self._reported
+
+    def expected_metadata(self) -> dict[str, Any]:
+        """Return what :meth:`metadata` would say of the files that :meth:`preflight` has listed."""
+        return self._summary(self._survey.copies, (), self._survey.spent)
 
     def prefetch(self, mapped: Iterable[str]) -> None:
         """Copy, while the job still runs, those of the container's written files whose ctime would show a
@@ -442,15 +447,12 @@ class TakenChanges:
 
         :param held: the changed files that the job has open or mapped.
         """
-        copies = self._last.copies
-        areas = sorted({innermost(path, self._areas.points) for path in copies})
-        return {
-            KEY: asdict(
-                ChangesSummary(
-                    areas, sorted(set(held)), len(copies), self._data_bytes, root_identity(self._root)
-                )
-            )
-        }
+        return self._summary(self._last.copies, held, self._data_bytes)
+
+    def _summary(self, paths: Collection[str], held: Iterable[str], size: int) -> dict[str, Any]:
+        areas = sorted({innermost(path, self._areas.points) for path in paths})
+        origin = root_identity(self._root)
+        return {KEY: asdict(ChangesSummary(areas, sorted(set(held)), len(paths), size, origin))}
 
     def close(self) -> None:
         """Cancel the thread that scans the container's files, without waiting for it."""

@@ -1,0 +1,71 @@
+"""Describing what a running tree needs of the container that it migrates into, and checking that before the
+pause. A restore reads the same facts from a dump, but a container is dumped only once, in the pause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.cost.predict import TreeSize
+from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
+from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import rights
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.restore.target import ContainerTarget
+from cw_snapshot.snapshot.runtimes.container import Container
+
+
+def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSize) -> dict[str, Any]:
+    """Return, as JSON data, a running tree's container, the rights that the tree has in it, the paths that it
+    uses, and what it will count against the new container's limits.
+    """
+    held, paths = [], {name for one in processes for name in one.files}
+    for pid in (one.member.pid for one in processes):
+        with suppress(procfs.ProcessGoneError, OSError):
+            held.append(rights.of_process(pid))
+            paths.add(str((procfs.PROC / str(pid) / "cwd").readlink()))
+    capabilities = 0
+    for one in held:
+        capabilities |= one.permitted
+    needs = {
+        "uids": sorted({one.uid for one in held}),
+        "gids": sorted({one.gid for one in held}),
+        "capabilities": capabilities,
+    }
+    return {
+        "container": container.to_json() | {"needs": needs},
+        "paths": sorted(path for path in paths if path.startswith("/")),
+        "charged_bytes": unshared_bytes(job) + job.shared_bytes + job.carried_bytes + job.page_table_bytes,
+        "threads": job.threads,
+    }
+
+
+def unshared_bytes(job: TreeSize) -> int:
+    """Return the size of a tree's private memory once its processes share no pages, as after a migration
+    without a pre-copy.
+    """
+    return sum(one.small_pages * procfs.PAGE_SIZE + one.huge_pages * HUGE_BYTES for one in job.forks)
+
+
+def target_for(required: Mapping[str, Any], into: Placeholder) -> ContainerTarget:
+    return ContainerTarget(into, required["container"], required["paths"])
+
+
+def check(required: Mapping[str, Any], target: ContainerTarget, *, trust: bool) -> list[Finding]:
+    """Return the findings about a waiting container's image, volumes and rights.
+
+    :raises ContainerUnfitError: it can't take the files that the old container has written.
+    :raises NotTrustedError: it could take over criu.
+    """
+    assert isinstance(target.root, ContainerRoot)
+    if not trust and (lines := target.plan_needs_trust(required, [], 0)):
+        raise privileges.NotTrustedError(owner=target.container.uid, evidence=lines)
+    return [*target.findings(), *RestoredChanges(required, target.root, FilePolicy.REWIND).plan()]
