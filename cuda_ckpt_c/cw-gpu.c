@@ -15,7 +15,11 @@
  * `done`, its reader has died. We then resume the processes once the guard, named by `guard PID`, has exited.
  * The guard repairs what criu may have left, and leaves these processes stopped for us. After `half-made`
  * they are killed instead: an incomplete restore must not run. After `keep` we only hold the arenas, for
- * `cw-snapshot gpu-back`, until the processes have ended.
+ * `cw-snapshot gpu-back`, until the processes have ended. After `dismissed` we just exit, and processes that we
+ * held stop: a migration's outcome decides about them.
+ *
+ * A session may begin before its processes exist, with any pids in their place: the step `init` then calls cuInit,
+ * and `process INDEX PID THREAD` names each later.
  *
  * Each step, and each command, is answered with one line of JSON (docs/internals/gpu.md). Before that, a step
  * `waits` is reported each time a process has been stopped for the length of the limit. Exit status: 0 done,
@@ -141,6 +145,11 @@ static int add_arena(const char *text)
 	return parse_uuid(uuid, arena->uuid);
 }
 
+static int init_driver(struct cw_session *session, int64_t limit_ms)
+{
+	return cw_call_all(session, &(struct cw_request){ .call = CW_PREPARE }, limit_ms);
+}
+
 static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 {
 	static const struct {
@@ -148,7 +157,7 @@ static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 		int (*run)(struct cw_session *, int64_t);
 	} steps[] = { { "prepare", cw_prepare }, { "lock", cw_lock },   { "checkpoint", cw_checkpoint },
 		      { "open", cw_open },	 { "close", cw_close }, { "restore", cw_restore },
-		      { "back", cw_back },	 { "pin", cw_pin } };
+		      { "back", cw_back },	 { "pin", cw_pin },     { "init", init_driver } };
 
 	cw_step(session);
 	for (size_t i = 0; i < sizeof(steps) / sizeof(*steps); i++)
@@ -163,6 +172,7 @@ struct orphan_plan {
 	pid_t guard;
 	int half_made;
 	int keep;
+	int dismissed;
 };
 
 /* Returns whether the reader has said that it is done. */
@@ -170,17 +180,26 @@ static int serve_commands(struct cw_session *session, struct orphan_plan *orphan
 {
 	char line[256], first[64], second[64];
 	long limit;
+	size_t index;
+	pid_t pid, thread;
 
 	while (fgets(line, sizeof(line), stdin)) {
 		if (!strcmp(line, "done\n"))
 			return 1;
 		if (!strcmp(line, "half-made\n"))
-			orphan_plan->half_made = 1;
+			orphan_plan->half_made = 1, orphan_plan->dismissed = 0;
+		if (!strcmp(line, "dismissed\n"))
+			orphan_plan->dismissed = 1;
 		if (!strcmp(line, "keep\n"))
 			orphan_plan->keep = 1;
 		if (sscanf(line, "gpu %63s %63s", first, second) == 2) {
 			if (add_pair(&session->restore, first, second))
 				return 0;
+		} else if (sscanf(line, "process %zu %d %d", &index, &pid, &thread) == 3) {
+			if (index >= session->count || pid <= 0)
+				return 0;
+			session->worker[index].target = pid;
+			session->process[index].driver_thread = thread;
 		} else if (sscanf(line, "guard %ld", &limit) == 1) {
 			orphan_plan->guard = (pid_t)limit;
 		} else if (sscanf(line, "%63s %ld", first, &limit) == 2) {
@@ -237,6 +256,8 @@ static int hold(struct cw_session *session, const char *log, int second)
 	fflush(stdout);
 	if (serve_commands(session, &orphan_plan))
 		return OK;
+	if (orphan_plan.dismissed)
+		_exit(OK); /* without releasing any thread, so that each stops */
 	if (orphan_plan.keep)
 		return keep_arenas(session);
 	if (orphan_plan.half_made) {

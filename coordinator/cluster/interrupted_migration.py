@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
@@ -54,6 +55,7 @@ def settle(
     known: MigrationOutcome | None = None,
     assume_dead: Collection[str] = (),
     recording: Callable[[], AbstractContextManager[object]] = nullcontext,
+    patience: timedelta = deadlines.GO,
 ) -> SettledMigration:
     """Finish an interrupted migration: find out whether it was committed or aborted, write that into the
     job's record, and send it to every node involved. The caller holds the job's lock.
@@ -62,6 +64,7 @@ def settle(
     learn the outcome from them meanwhile.
 
     :param known: the outcome, if the caller knows it.
+    :param patience: how long the nodes may take to apply it.
     :param recording: wraps the writes that follow the nodes' answers.
     :raises MigrationUndecidedError: no node that answers knows the outcome.
     """
@@ -73,7 +76,7 @@ def settle(
             jobs.record_outcome(migration, outcome)
         silent: list[str] = []
         dead = set(assume_dead)
-        prepared, deadline = list(clients), time.monotonic() + deadlines.GO.total_seconds()
+        prepared, deadline = list(clients), time.monotonic() + patience.total_seconds()
         while prepared and time.monotonic() < deadline:
             answers = ask_all({n: partial(clients[n].settle, migration.operation, outcome) for n in prepared})
             silent += [n for n, a in answers.items() if isinstance(a, CwError) and n not in assume_dead]

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, settle
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
@@ -37,6 +39,18 @@ class MigratedTreeLostError(CwError):
     """
 
     code = "moved-tree-lost"
+    exit_code = ExitCode.HARMED
+
+
+class MigratedRanksLostError(CwError):
+    """Job {job} was migrated, but its NCCL communicators or GPUs did not come back afterwards, so its ranks
+    were killed. The steps since its last snapshot are lost.
+
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job} --nodes {nodes}`, or on its old
+    nodes. `cw-snapshot logs {job}` has NCCL's reason.
+    """
+
+    code = "moved-nccl-lost"
     exit_code = ExitCode.HARMED
 
 
@@ -95,11 +109,14 @@ class TwoPhaseCommit:
         went = settled is None or settled.verdict is MigrationOutcome.WENT
         return self._prepared.job_after if self._prepared and self.unrecorded and went else None
 
-    def conclude(self, barrier: Barrier, *, committed: bool) -> SettledMigration | None:
+    def conclude(
+        self, barrier: Barrier, *, committed: bool, patience: timedelta = deadlines.GO
+    ) -> SettledMigration | None:
         """Close the record of the unfinished migration. If the migration did not get through all its phases,
         first tell every node whether it was committed or aborted.
 
         :param committed: the destination node that decides the outcome has confirmed the commit.
+        :param patience: how long the nodes may take to apply the outcome.
         :returns: the outcome, and the nodes that have not confirmed it; None if all phases were done, or no
             node was asked to prepare the commit.
         :raises MigrationUndecidedError: no node that answers knows the outcome.
@@ -120,7 +137,9 @@ class TwoPhaseCommit:
             known = MigrationOutcome.WENT
         elif barrier.outcome is BarrierOutcome.ABORTED:
             known = MigrationOutcome.ENDED
-        return settle(self._jobs, self._open, self._cluster, known=known, recording=self._recording)
+        return settle(
+            self._jobs, self._open, self._cluster, known=known, recording=self._recording, patience=patience
+        )
 
 
 def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:

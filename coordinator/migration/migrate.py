@@ -11,7 +11,12 @@ from typing import Any
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
-from cw_snapshot.coordinator.migration.commit import MigratedTreeLostError, TwoPhaseCommit, refuse_if_waiting
+from cw_snapshot.coordinator.migration.commit import (
+    MigratedRanksLostError,
+    MigratedTreeLostError,
+    TwoPhaseCommit,
+    refuse_if_waiting,
+)
 from cw_snapshot.coordinator.migration.plan import (
     TREE_FIELDS,
     MigrationReport,
@@ -29,6 +34,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.migration import (
+    CutInput,
     PreCopyInput,
     RebuildInput,
     TreeFigures,
@@ -36,13 +42,18 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey, ResultT
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson, SocketJson
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
+
+_RANKS_LOST = ("nccl-lost", "gpu-lost")
+"""The codes with which a node says that it has killed ranks that did not come back."""
 
 
 class MigrationUnrecordedError(CwError):
@@ -157,7 +168,11 @@ class _Migration:
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
         limits = deadlines.migration_phases(executor.settings.pause_limit)
-        self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done)
+        if request.gpu:
+            limits |= dict.fromkeys((Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD), limits[Phase.STOP])
+            limits |= dict.fromkeys((Phase.GO, Phase.UP), deadlines.GPU)  # there is no way back by then
+        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
+        self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done, rounds)
         self._done = self._driver.result
         self._findings: list[Finding] = []
 
@@ -197,16 +212,23 @@ class _Migration:
         except Exception as error:
             self._done.raised = error
         ignore_signals()
+        gpu, applied = self._request.gpu, False
         try:
-            settled = self._commit.conclude(self._done.barrier, committed=self._is_committed)
+            settled = self._commit.conclude(
+                self._done.barrier,
+                committed=self._is_committed,
+                patience=deadlines.GPU if gpu else deadlines.GO,
+            )
+            applied = settled is None or not settled.waiting
             if self._done.barrier.outcome is BarrierOutcome.DONE:
                 self._transport.finish(durable=True)
         except OSError as error:
             raise MigrationUnrecordedError(job=self._job.id, why=error) from error
         finally:
             # Prepared participants wait for the outcome, and may outlast us.
+            hurry = self._commit.is_open and not (gpu and applied)  # ranks still have to come up
             self._done.silent = self._driver.wait_for_participants(
-                deadlines.NETWORK if self._commit.is_open else deadlines.GIVE_UP
+                deadlines.NETWORK if hurry else deadlines.undo_limit(gpu=gpu)
             )
             self._update_report()
         job = self._commit.job_after(settled) or self._executor.job(self._job.id)
@@ -216,6 +238,9 @@ class _Migration:
         if settled is not None:
             self._report.notes += refuse_if_waiting(job, settled)
         if settled is not None and settled.verdict is MigrationOutcome.WENT:
+            if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
+                evidence = [line for error in lost for line in (error.message, *error.evidence)]
+                raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
             self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
             raise failures.migration_error(self._done) from self._done.raised
@@ -257,7 +282,7 @@ class _Migration:
             self._transport.attach_inputs(
                 {self._after[t]: PreCopyInput({**plan, "node": self._to[t]}) for t, plan in planned.items()}
             )
-        elif phase is Phase.OPEN:
+        elif phase is (Phase.CUT if self._request.gpu else Phase.OPEN):
             self._update_report()
             if bad := remaining_refusals(self._too_slow(), force=self._request.force):
                 raise MigrationRefusedError(bad)
@@ -266,6 +291,12 @@ class _Migration:
                 self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
             self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
             self._executor.stage("pause")
+            if self._request.gpu:
+                sizes = (plan["gpu_bytes"] for plan in self._of_sources(migration_messages.PLAN).values())
+                cut = CutInput(most_gpu_bytes=max(sizes))
+                self._transport.attach_inputs(dict.fromkeys(self._done.barrier.nodes, cut))
+        elif phase is Phase.OPEN:
+            self._executor.check_holds()  # the GPUs have taken a while
         elif phase is Phase.REBUILD:
             ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
             # The plan has seen only the connections of its own moment.
@@ -332,7 +363,8 @@ class _Migration:
             if f.code != "tcp-outside"  # a tree alone can't tell; rerouting can
         ]
         report.notes = [f"{name}: {note}" for name, result in results for note in result.get("notes", [])]
-        if len(resumed := done.results(migration_messages.GO)) == len(self._nodes):
+        last = migration_messages.UP if self._request.gpu else migration_messages.GO
+        if len(resumed := done.results(last)) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
         report.trees = [self._tree_report(tree) for tree in self._to]
         measured = done.results(migration_messages.PRE_COPY).values()

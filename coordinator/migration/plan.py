@@ -18,7 +18,9 @@ for criu's dump and restore and the phases' round trips, not fitted to measureme
 _Summed = Literal[
     "bytes", "changing_bytes", "ahead_bytes", "changed_bytes", "wire_bytes", "adopted_bytes", "poured_bytes"
 ]
-_Figure = Literal[_Summed, "gpu_bytes", "processes", "link_bytes_per_second", "ahead_pause_seconds"]
+_Figure = Literal[
+    _Summed, "gpu_bytes", "processes", "link_bytes_per_second", "ahead_pause_seconds", "to_gpus_seconds"
+]
 _SUMS: tuple[_Summed, ...] = get_args(_Summed)
 TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
 """The names of a migrating tree's measurements (`TreeFigures`), in the report's order. They are literals so

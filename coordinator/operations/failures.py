@@ -128,7 +128,8 @@ def migration_error(done: OperationResult) -> Exception:
     errors = sorted(done.errors.values(), key=lambda error: error.code in SECONDARY_CODES)
     first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
     refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
-    if first and first.exit_code in refused and done.barrier.phase in (Phase.PLAN, Phase.AHEAD, Phase.OPEN):
+    early = (Phase.PLAN, Phase.AHEAD, Phase.CUT, Phase.OPEN)
+    if first and first.exit_code in refused and done.barrier.phase in early:
         return first
     evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
     evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]

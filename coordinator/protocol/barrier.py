@@ -11,7 +11,8 @@ timeouts. Messages may be lost, late, duplicated or reordered, and every party m
 A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
 nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
 the memory of all is back. In a restore COMPLETE does that. For NCCL, CUT and DOWN come before LOCK, and UP
-after RELEASE: no communicator is destroyed before all ranks know how to make it again.
+after RELEASE: no communicator is destroyed before all ranks know how to make it again. A migration with GPUs
+has CUT DOWN LOCK HOLD before OPEN, and UP after GO.
 
 The next phase is sent when every node has said yes to the last one. Any "no", a node that is lost, or a
 deadline ends the operation: every node gets ABORT.
@@ -83,6 +84,10 @@ MIGRATION_PLAN = (Phase.PLAN, Phase.AHEAD)
 MIGRATION = (
     *(*MIGRATION_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
     *(Phase.WENT, Phase.SWITCH, Phase.GO, Phase.COMPLETE),
+)
+GPU_MIGRATION = (
+    *(*MIGRATION_PLAN, Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD),
+    *(*MIGRATION[len(MIGRATION_PLAN) : -1], Phase.UP, Phase.COMPLETE),
 )
 PAUSING = frozenset({*NCCL_TAKE, *GPU_TAKE, *MIGRATION} - {*MIGRATION_PLAN, Phase.PAGES})
 """The phases of a take or migration during which the job may be paused."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.protocol.barrier import (
+    GPU_MIGRATION,
     GPU_TAKE,
     MIGRATION,
     MIGRATION_PLAN,
@@ -167,7 +168,7 @@ class NodeMigrationRequest:
 
     @property
     def phases(self) -> tuple[Phase, ...]:
-        return MIGRATION_PLAN if self.plan_only else MIGRATION
+        return MIGRATION_PLAN if self.plan_only else GPU_MIGRATION if self.gpu else MIGRATION
 
 
 NodeRequest = NodeTakeRequest | NodeRestoreRequest | NodeMigrationRequest

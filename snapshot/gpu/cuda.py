@@ -99,6 +99,10 @@ def allocate(arenas: Sequence[Arena], limit: timedelta) -> list[str]:
     return [] if answer["ok"] else [answer["why"] or _failure(answer["processes"][0])]
 
 
+def _restore_instructions(replaced: Mapping[str, str]) -> list[str]:
+    return ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
+
+
 class _ArenaGuard:
     """A second cw-gpu that holds the arenas of a take. If the first one and the take have both died, it
     copies them back to the GPUs.
@@ -167,7 +171,7 @@ class CudaBackend(GpuBackend):
         """
         self._half_made = replaced is not None
         if replaced is not None:
-            self._crash_instructions = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
+            self._crash_instructions = _restore_instructions(replaced)
         self._only_looked = False
         self._gone: list[dict[str, Any]] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
@@ -179,6 +183,34 @@ class CudaBackend(GpuBackend):
         """
         self._process: subprocess.Popen[bytes]
         self._start(list(map(str, pids)))
+
+    @classmethod
+    def for_later(cls, count: int, log: Path) -> CudaBackend:
+        """Return a backend for so many processes that a restore is going to make. Call :meth:`initialize`
+        before their pause, and :meth:`adopt` once they exist.
+        """
+        backend = cls([os.getpid()] * count, log)
+        backend.dismiss()
+        return backend
+
+    def initialize(self, limit: timedelta) -> None:
+        """Call cuInit, which takes seconds on a machine with many GPUs."""
+        self._step("init", limit)
+
+    def adopt(self, names: Sequence[str], replaced: Mapping[str, str]) -> None:
+        """Name the restored processes, each as PID:THREAD, and the GPUs that replace theirs."""
+        self.pids, self._processes, self._half_made = names, [], True
+        for index, name in enumerate(names):
+            self._send(f"process {index} {name.replace(':', ' ')}")
+        self._crash_instructions = _restore_instructions(replaced)
+        for line in self._crash_instructions:
+            self._send(line)
+
+    def dismiss(self) -> None:
+        """Tell cw-gpu neither to resume nor to kill the processes if we die. It still serves us."""
+        self._half_made = False
+        self._crash_instructions.append("dismissed")
+        self._send(self._crash_instructions[-1])
 
     @classmethod
     def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:

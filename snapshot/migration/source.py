@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
 from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
 from cw_snapshot.snapshot.migration.dumps import FinalDump, PreCopyDump
+from cw_snapshot.snapshot.migration.gpu_dump import GpuFinalDump
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.sender import PageSender
 from cw_snapshot.snapshot.network import lock
@@ -85,6 +86,7 @@ class MigrationSource:
 
     :param pre_copies: False for one dump and no shadows: all pages are then sent from the stopped processes.
         The target must be told the same.
+    :param gpu: the tree may use GPUs. It has no pre-copy then, since criu can't dump it while it has them.
     """
 
     _sender: PageSender
@@ -104,9 +106,10 @@ class MigrationSource:
         log_level: int = LOG_LEVEL,
         library_bytes: int = BUDGET,
         pre_copies: bool = True,
+        gpu: bool = False,
     ) -> None:
         self._criu = criu
-        self._pre_copies = pre_copies
+        self._pre_copies = pre_copies and not gpu
         self._library_bytes = library_bytes
         self._first = PreCopyDump(
             tree,
@@ -119,7 +122,7 @@ class MigrationSource:
         )
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
-        self._last = FinalDump(
+        self._last = (GpuFinalDump if gpu else FinalDump)(
             tree,
             criu=criu,
             name=name,
@@ -129,6 +132,8 @@ class MigrationSource:
             alone=False,
             library_bytes=library_bytes,
         )
+        self.gpus = self._last if isinstance(self._last, GpuTreeTake) else None
+        """With `gpu`: call its `prepare`, `lock` and `hold` between :meth:`pre_copy` and :meth:`open`."""
         self._baseline = PreCopyBaseline({})
         self._over = False
         self._counting = threading.Lock()
@@ -156,8 +161,8 @@ class MigrationSource:
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         """Inspect the tree and return the findings about it. Nothing is changed."""
-        what = "the job uses GPUs, and only CPU jobs can migrate while they run"
-        fix = "use `take --gpu --stop`, then `restore --nodes`"
+        what = "the job uses GPUs, and migrates live only when asked to"
+        fix = "add --gpu; or --or-restart --gpu, to go by way of a snapshot"
         found = (self._first if self._pre_copies else self._last).preflight(job)
         if self._pre_copies:
             found += ShadowBudget(self._first.tree, job, 0).migration_findings()

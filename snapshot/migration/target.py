@@ -38,6 +38,7 @@ from cw_snapshot.snapshot.migration.batches import (
     unpack_runs,
 )
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
+from cw_snapshot.snapshot.migration.gpu_target import TargetGpus
 from cw_snapshot.snapshot.migration.image_bundle import ImageBundle
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.target_files import TargetFiles, raise_if_refused
@@ -148,8 +149,9 @@ class _TargetRestore(TreeRestore):
         for path in self.sockets:
             file_changes.divert_socket(path, self._access.who, self._target.root)
 
-    def detach_paused(self) -> PausedTree:
+    def detach_paused(self, gpus: TargetGpus) -> PausedTree:
         tree = self.detach()
+        gpus.restore(tree, self._metadata, self._target.root)
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
         paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
         return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who, into=self.into)
@@ -218,6 +220,7 @@ class MigrationTarget:
             builds=builds,
         )
         self._limits = limits
+        self.gpus = TargetGpus(guard_log)
         self._files = TargetFiles(str(log), container.root if container else ROOT)
         self._unpacker = BatchDecoder()
         self._restore: _TargetRestore | None = None
@@ -328,7 +331,7 @@ class MigrationTarget:
             staging = self._staging or self._accept_pages(restore.write_directly())
             runs = self._await(BatchKind.RUNS, None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
-            self._paused = restore.detach_paused()
+            self._paused = restore.detach_paused(self.gpus)
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
@@ -353,6 +356,7 @@ class MigrationTarget:
         :raises GuardTookOverError: the guard has killed the tree already.
         """
         assert self._restore is not None, "pre_copy() comes first"
+        self.gpus.dismiss()
         self._restore.dismiss_guard()
 
     def undo_container_files(self) -> None:
@@ -377,6 +381,7 @@ class MigrationTarget:
             self._restore.abort()
 
     def _stop_receiving(self) -> None:
+        self.gpus.end()  # first: a held process can't exit
         self.fail(TargetStoppedWaitingError(why="the migration is over"))
         with self._changed:
             self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())

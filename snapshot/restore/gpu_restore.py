@@ -40,7 +40,7 @@ from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 
-_THREADS = timedelta(seconds=10)
+THREADS_LIMIT = timedelta(seconds=10)
 
 
 class GpuNotRestoredError(CwError):
@@ -188,18 +188,13 @@ class GpuTreeRestore(TreeRestore):
         return {**super().sinks(), **(self._arenas.sinks if self._arenas else {})}
 
     def _resume(self, restored: tree.Tree) -> None:
-        threads = {process["pid"]: process["thread"] for process in self._metadata["gpu"]["processes"]}
-        names = [
-            f"{member.pid}:{_host_thread(member.pid, threads[member.ns_pid])}"
-            for member in restored.living
-            if member.ns_pid in threads
-        ]
+        names = driver_threads(self._metadata, restored)
         arenas = self._arenas.of({m.ns_pid: m.pid for m in restored.living}) if self._arenas else []
         self._gpu = CudaBackend(names, self._guard_log, self._pairs, arenas)
         held = {int(name.split(":")[0]) for name in names}
         others = tuple(member for member in restored.members if member.pid not in held)
         try:
-            self._gpu.close(_THREADS)
+            self._gpu.close(THREADS_LIMIT)
             super()._resume(replace(restored, members=others))
             if arenas:
                 self._gpu.pin(self._copy_limit)
@@ -229,6 +224,16 @@ class GpuTreeRestore(TreeRestore):
         self._gpu.end(done=False)  # first: a held process can't exit
         self._gpu = NoGpu()
         super().abort()
+
+
+def driver_threads(metadata: Mapping[str, Any], restored: tree.Tree) -> list[str]:
+    """Return PID:THREAD for each CUDA process of a restored tree and the driver's thread in it."""
+    threads = {process["pid"]: process["thread"] for process in metadata["gpu"]["processes"]}
+    return [
+        f"{member.pid}:{_host_thread(member.pid, threads[member.ns_pid])}"
+        for member in restored.living
+        if member.ns_pid in threads
+    ]
 
 
 def _host_thread(pid: int, thread: int) -> int:

@@ -291,7 +291,10 @@ class GpuTreeTake(TreeTake):
         gpu.end()  # nothing has to come back, and others may use the GPUs by now
 
     def metadata(self) -> dict[str, Any]:
-        found = super().metadata()
+        return super().metadata() | self._gpu_metadata()
+
+    def _gpu_metadata(self) -> dict[str, Any]:
+        found: dict[str, Any] = {}
         if self._to_restore:
             found["gpu"] = {
                 "processes": self._to_restore,

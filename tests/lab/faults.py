@@ -233,6 +233,9 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
 
 def main(words: Sequence[str]) -> int:
     kind, faults, *rest = words
+    own_gpus = f"{os.environ.get('FAKE_CUDA_GPUS')}.{os.uname().nodename}"
+    if kind == "agent" and Path(own_gpus).exists():  # this node has other GPUs than the rest
+        os.environ["FAKE_CUDA_GPUS"] = own_gpus
     if kind == "worker":
         from cw_snapshot.coordinator.node import worker as node_worker
 

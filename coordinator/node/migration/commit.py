@@ -7,11 +7,14 @@ tree's lock applies the outcome, and every step may be repeated.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, cast
 
+from cw_snapshot.coordinator.node.migration import gpu_resume
+from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
@@ -48,6 +51,7 @@ class PreparedRecord:
     """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
     due: float
     """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
+    gpu: GpuRecord | None = None
 
 
 class PreparedState:
@@ -65,6 +69,10 @@ class PreparedState:
         self._decisions = DecisionLog(state_dir)
         self._store: JobStore = tree_store(state_dir, record.tree)
         self._path = self._store.folder(record.job) / PREPARED_FILE
+        self.release_gpus: Callable[[], None] | None = None
+        """Set by a destination's worker, whose cw-gpu has started the driver already."""
+        self.lost: CwError | None = None
+        """Why the tree did not get its GPUs back, and was killed."""
 
     def save(self) -> None:
         """Write promise.json, with which the agent can commit or abort this tree's migration if the worker
@@ -131,8 +139,17 @@ class PreparedState:
                 self._routes.cancel()
             else:
                 self.tree.unlock()
-            self.tree.resume()
+            self._resume(moved=False)
         self._path.unlink(missing_ok=True)
+
+    def _resume(self, *, moved: bool) -> None:
+        gpu = self.record.gpu
+        if gpu and self._role is not MigrationRole.STAYING:
+            release, self.release_gpus = self.release_gpus, None
+            self.lost = gpu_resume.resume_gpus(self.tree, release) or self.lost
+        self.tree.resume()
+        if gpu:
+            gpu_resume.resume_ranks(self.tree, gpu if moved else None)
 
     def _discard(self) -> None:
         self.tree.discard()
@@ -152,7 +169,7 @@ class PreparedState:
 
     def go(self) -> None:
         if self._role is not MigrationRole.SOURCE:
-            self.tree.resume()
+            self._resume(moved=True)
 
     def complete(self) -> None:
         if self._role is MigrationRole.SOURCE:

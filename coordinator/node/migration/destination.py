@@ -45,8 +45,12 @@ class DestinationParticipant(MigrationParticipant):
             Phase.AHEAD: self._pre_copy,
             Phase.OPEN: self._open,
             Phase.REBUILD: self._rebuild,
-            Phase.YIELD: lambda: self._footprint.unlink(missing_ok=True),  # the prepared record lists them
+            Phase.YIELD: self._hand_over,
         }
+
+    def _hand_over(self) -> None:
+        self._footprint.unlink(missing_ok=True)  # the prepared record lists them
+        self._prepared.release_gpus = self._target.gpus.release
 
     @property
     def _target(self) -> MigrationTarget:
@@ -72,6 +76,7 @@ class DestinationParticipant(MigrationParticipant):
         old_addresses.exempt_port(self._source["port"])
         self._stream.connect(self._source["port"], request.link_key, deadlines.DIAL)
         if self._tree is not None:
+            self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
 
     def _new_target(self, addresses: AddressMap) -> MigrationTarget:
@@ -92,6 +97,7 @@ class DestinationParticipant(MigrationParticipant):
             user=record["user"],
             trust=self._request.trust,
             number=self._request.tree,
+            pre_copies=not self._request.gpu,
         )
 
     def _open(self) -> None:
@@ -146,6 +152,7 @@ class DestinationParticipant(MigrationParticipant):
         return {
             "adopted_bytes": stats["adopted_bytes"],
             "poured_bytes": stats["poured_bytes"],
+            "to_gpus_seconds": round(self._target.gpus.restore_seconds, 6),
             "notes": list(map(str, self._target.notes)),
         }
 

@@ -17,12 +17,15 @@ from cw_snapshot.coordinator.node.migration.commit import (
     PreparedRecord,
     PreparedState,
 )
+from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord, living_tree
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.operations.communicators import TreeCommunicators
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.migration import (
+    CutInput,
     MigrationCompleteResult,
     PauseResult,
     PhaseFindings,
@@ -31,14 +34,17 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.timing import gpu_copy_limit
 
 PhaseHandlers = dict[Phase, PhaseHandler]
 
@@ -95,6 +101,22 @@ class MigrationParticipant(Participant):
         too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=request.job)
         self._alarm = threading.Timer(self.pause_limit, self._fail_waits, [too_slow])
         self._alarm.daemon = True
+        self._paused_at = 0.0
+        self._most_gpu_bytes = 0
+        self._nccl = TreeCommunicators(
+            request.job, self._tree_here, request.nccl or context.settings.nccl_timeout, context.confer
+        )
+        """Used only with `migrate --gpu`."""
+
+    def _tree_here(self) -> Tree | None:
+        """Return the tree if this node has the copy that runs, or is going to run again."""
+        role = self._request.role
+        if self._state is None:
+            before = role is not MigrationRole.DESTINATION
+            return trees.find(self._context.store.running(self._request.job).root_pid) if before else None
+        moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
+        loser = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
+        return None if role is loser else living_tree(self._state.tree)
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
@@ -111,9 +133,11 @@ class MigrationParticipant(Participant):
         """
         return {}
 
-    def receive_input(self, data: PreCopyInput | RebuildInput) -> None:
+    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput) -> None:
         if "routes" in data:
             self._rerouting = data
+        elif "most_gpu_bytes" in data:
+            self._most_gpu_bytes = data["most_gpu_bytes"]
         else:
             self._source = data
 
@@ -123,14 +147,21 @@ class MigrationParticipant(Participant):
     def run_phase(self, phase: Phase) -> JsonObject:
         common: PhaseHandlers = {
             Phase.PLAN: self._open_decision_log,
-            Phase.OPEN: self._reach_decider,
-            Phase.STOP: self._begin_pause,
             Phase.YIELD: self._prepare,
             Phase.WENT: self._commit,
             Phase.SWITCH: lambda: self._prepared.switch(),
             **migration_messages.GO.run_by(self._go),
             **migration_messages.COMPLETE.run_by(self._complete),
         }
+        if self._request.gpu:
+            common |= {
+                Phase.CUT: self._cut,
+                Phase.DOWN: lambda: self._nccl.down(verify=self._request.role is MigrationRole.SOURCE),
+                Phase.LOCK: self._nccl.check_down,
+                **migration_messages.UP.run_by(self._up),
+            }
+        else:
+            common |= {Phase.OPEN: self._reach_decider, Phase.STOP: self._begin_pause}
         result: dict[str, object] = {}
         for handlers in (common, self._handlers()):
             if phase in handlers:
@@ -155,8 +186,46 @@ class MigrationParticipant(Participant):
 
     def _begin_pause(self) -> None:
         gc.disable()  # this process ends soon
-        self.stopped_since = time.monotonic()
+        self.stopped_since = self._paused_at = time.monotonic()
         self._alarm.start()
+
+    def _cut(self) -> None:
+        self._reach_decider()
+        self._findings += self._nccl.choose_nics()
+        self._begin_pause()
+        self._nccl.quiesce(self._most_gpu_bytes)
+
+    def _stop_renewing(self) -> None:
+        """Call this before the threads of ranks are held or stopped."""
+        self._nccl.stop_renewing()
+        self._nccl.check_down()
+
+    def _gpu_record(self) -> GpuRecord | None:
+        request, size = self._request, self._most_gpu_bytes
+        if request.nccl is None:
+            return None
+        arrives = request.addresses if request.role is MigrationRole.DESTINATION else None
+        limit = gpu_copy_limit(size) + deadlines.nccl_resumed(deadlines.nccl_up(request.nccl, size))
+        return {
+            "own": dict(arrives.own) if arrives else {},
+            "peers": dict(self._rerouting["routes"]["moves"]) if self._rerouting else {},
+            "seconds": limit.total_seconds(),
+        }
+
+    def _up(self) -> PauseResult:
+        self._await_ranks()
+        return {"pause_seconds": round(time.monotonic() - self._paused_at, 6)}
+
+    def _await_ranks(self) -> None:
+        """Wait until the ranks that run here have their communicators again.
+
+        :raises GpuLostError, NcclLostError: they did not come back, and were killed.
+        """
+        if self._state is not None and self._request.gpu:
+            if self._state.lost:
+                raise self._state.lost
+            self._nccl.follow_tree()
+        self._findings += self._nccl.conclude(aborted=self.aborted)
 
     @property
     def _prepared(self) -> PreparedState:
@@ -177,6 +246,7 @@ class MigrationParticipant(Participant):
             asdict(request.decider),
             us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
             self.stopped_since + self.pause_limit,
+            self._gpu_record(),
         )
         self._state = PreparedState(record, self._settings.state_dir)
         # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
@@ -215,6 +285,8 @@ class MigrationParticipant(Participant):
     def undo(self, error: BaseException | None = None) -> None:
         self.stopped_since = None
         self.interrupt("this node gave up")
+        self._nccl.stop_renewing()
+        self._nccl.note_cause(error)
         try:
             if self._routes is not None and not self._guard_dismissed:
                 self._routes.cancel()
@@ -227,7 +299,11 @@ class MigrationParticipant(Participant):
                     self._state.apply(MigrationOutcome.ENDED)
                     self._end()
 
+    def finish_undo(self) -> None:
+        self._await_ranks()
+
     def settle(self) -> None:
         while not self._prepared.try_to_resolve():
             time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
         self._end()
+        self._await_ranks()

@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 _SAMPLE_TIME = timedelta(seconds=2)
 """How long `migrate --plan` watches the job's memory to estimate how fast the job changes it."""
@@ -65,6 +66,7 @@ class SourceParticipant(MigrationParticipant):
             guard_log=context.guard_log,
             log_level=context.settings.criu_log_level,
             library_bytes=context.settings.library_copies,
+            gpu=request.gpu,
         )
         self._stream = PageStreamSender(request.link_host, request.link_key)
 
@@ -72,15 +74,29 @@ class SourceParticipant(MigrationParticipant):
         return {
             **migration_messages.PLAN.run_by(self._plan),
             **migration_messages.PRE_COPY.run_by(self._pre_copy),
+            Phase.LOCK: lambda: self._gpus.lock(),
+            Phase.HOLD: self._hold,
             Phase.OPEN: self._tree.open,
             Phase.STOP: self._tree.stop,
             **migration_messages.SKELETON.run_by(self._dump),
             Phase.REBUILD: self._tree.drain,
         }
 
+    @property
+    def _gpus(self) -> GpuTreeTake:
+        assert self._tree.gpus is not None, "only with `migrate --gpu`"
+        return self._tree.gpus
+
+    def _hold(self) -> None:
+        self._stop_renewing()
+        self._gpus.hold()
+
     def _plan(self) -> SourcePlanResult:
-        self._findings += self._tree.preflight(self._job)
+        found, gpus = self._tree.preflight(self._job), self._tree.gpus
+        self._findings += self._nccl.filter_findings(found) if gpus else found
         return {
+            "gpu_processes": gpus.count_gpus(self._job).gpu_processes if gpus else 0,
+            "gpu_bytes": gpus.gpu_bytes if gpus else 0,
             "outline": cast(OutlineJson, self._tree.requirements(plan_only=self._request.plan_only)),
             "record": cast(JobRecordJson, asdict(self._record)),
             "lease": lease_of(self._context.store, self._record),
@@ -91,7 +107,14 @@ class SourceParticipant(MigrationParticipant):
     def _pre_copy(self) -> TreeFigures:
         self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
         rate = self._stream.probe()
-        if self._request.plan_only:
+        private = self._job.private_bytes
+        if gpus := self._tree.gpus:
+            changing = private = private + gpus.gpu_bytes
+            if not self._request.plan_only:
+                self._part = self._tree
+                self._tree.pre_copy(self._stream)
+                gpus.prepare()
+        elif self._request.plan_only:
             changing = self._tree.sample_changes(_SAMPLE_TIME)
         else:
             self._part = self._tree
@@ -99,7 +122,7 @@ class SourceParticipant(MigrationParticipant):
             changing = self._tree.changed_bytes()
         whole = self._job.shared_bytes + self._job.carried_bytes  # no shadow tells what of these has changed
         return {
-            "bytes": self._job.private_bytes + whole,
+            "bytes": private + whole,
             "changing_bytes": changing + whole,
             "link_bytes_per_second": round(rate),
         }

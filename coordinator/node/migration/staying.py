@@ -28,7 +28,20 @@ class StayingParticipant(MigrationParticipant):
         self._tree = PausedPeer(tree, name=context.name, limits=limits, guard_log=context.guard_log)
 
     def _handlers(self) -> PhaseHandlers:
-        return {Phase.OPEN: self._open, Phase.STOP: self._tree.stop, Phase.REBUILD: self._fence}
+        return {
+            Phase.PLAN: self._plan,
+            Phase.OPEN: self._open,
+            Phase.STOP: self._stop,
+            Phase.REBUILD: self._fence,
+        }
+
+    def _plan(self) -> None:
+        if self._request.gpu:
+            self._findings += self._nccl.filter_findings([])
+
+    def _stop(self) -> None:
+        self._stop_renewing()
+        self._tree.stop()
 
     def _open(self) -> None:
         self._part = self._tree

@@ -53,6 +53,7 @@ class MigrationWatchdog:
         self._decisions = DecisionLog(state_dir)
         self._wake = threading.Event()
         self._said: set[str] = set()
+        self._applying: set[Path] = set()
 
     def start(self, address: str) -> None:
         """Start the thread that answers UDP questions, and the one that finishes migrations whose worker has
@@ -178,20 +179,39 @@ class MigrationWatchdog:
             path.unlink()
             return
         if process_alive(**document["worker"]):
-            busy = self._decisions.outcome(document["operation"]) and document["role"] == "source"
-            patience = deadlines.DISCARD if busy else deadlines.NETWORK
-            if time.monotonic() > document["due"] + patience.total_seconds():
+            known = self._decisions.outcome(document["operation"])
+            patience = deadlines.DISCARD if known and document["role"] == "source" else deadlines.NETWORK
+            for_gpus = document["gpu"]["seconds"] if known and document.get("gpu") else 0
+            if time.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
-            return
+        elif not document.get("gpu"):
+            self._apply(path, document["job"])
+        elif path not in self._applying:  # GPUs may need minutes, for which no other tree must wait
+            self._applying.add(path)
+            threading.Thread(target=self._apply_apart, args=(path, document["job"]), daemon=True).start()
+
+    def _apply_apart(self, path: Path, job: str) -> None:
+        try:
+            self._apply(path, job)
+        except Exception as error:
+            self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
+        finally:
+            self._applying.remove(path)
+
+    def _apply(self, path: Path, job: str) -> None:
         from cw_snapshot.coordinator.node.migration.commit import (  # most agents never need it
             PreparedRecord,
             PreparedState,
         )
 
-        with suppress(BusyError), job_lock(path.with_name("lock"), document["job"]):
-            if (record := read_record(path, PreparedRecord)) and not PreparedState(
-                record, self._state_dir
-            ).try_to_resolve():
+        with suppress(BusyError), job_lock(path.with_name("lock"), job):
+            if not (record := read_record(path, PreparedRecord)):
+                return
+            state = PreparedState(record, self._state_dir)
+            resolved = state.try_to_resolve()
+            if state.lost:
+                self._warn_once(f"job {job} was killed here, after {record.operation}: {state.lost}")
+            if not resolved:
                 node = record.decider["node"]
                 self._warn_once(
                     f"job {record.job} stays paused here until {node} says whether {record.operation} was "

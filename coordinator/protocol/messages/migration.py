@@ -43,6 +43,8 @@ class SourcePlanResult(TypedDict):
     port: int
     """The TCP port on which the source waits to send its pages."""
     processes: int
+    gpu_processes: NotRequired[int]
+    gpu_bytes: NotRequired[int]
 
 
 class SourceDumpResult(DumpedConnections):
@@ -85,6 +87,7 @@ class TreeFigures(TypedDict, total=False):
     # From the destination, at the end:
     adopted_bytes: int
     poured_bytes: int
+    to_gpus_seconds: float
 
 
 class MigrationCompleteResult(TreeFigures, total=False):
@@ -99,6 +102,14 @@ class PreCopyInput(SourcePlanResult):
 
     node: NotRequired[str]
     """The destination's own name in the cluster."""
+
+
+@final
+class CutInput(TypedDict):
+    """What all participants of a migration with GPUs are sent with the phase CUT."""
+
+    most_gpu_bytes: int
+    """The GPU memory of the largest migrating tree. After an abort, all ranks wait for it to come back."""
 
 
 @final
@@ -119,6 +130,7 @@ PLAN: PhaseKey[SourcePlanResult] = PhaseKey(Phase.PLAN)
 PRE_COPY: PhaseKey[TreeFigures] = PhaseKey(Phase.AHEAD)
 SKELETON: PhaseKey[SourceDumpResult] = PhaseKey(Phase.SKELETON)
 GO: PhaseKey[PauseResult] = PhaseKey(Phase.GO)
+UP: PhaseKey[PauseResult] = PhaseKey(Phase.UP)
 COMPLETE: PhaseKey[MigrationCompleteResult] = PhaseKey(Phase.COMPLETE)
 
 

@@ -30,6 +30,8 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
+_GPU = " gpu="
+
 
 def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
     """Encode a request as the first message to a participant. The caller adds the operation's number (epoch)
@@ -71,7 +73,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
         return begin
     if isinstance(request, NodeMigrationRequest):
         begin.protocol, begin.pause_limit_seconds = (
-            service.MIGRATION_PROTOCOL,
+            service.GPU_MIGRATION_PROTOCOL if request.gpu else service.MIGRATION_PROTOCOL,
             settings.pause_limit.total_seconds(),
         )
         begin.move.CopyFrom(_migration_to_wire(request))
@@ -105,7 +107,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
 def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
     new = request.addresses or AddressTables({}, {}, {}, {})
     return wire.BeginMove(
-        role=request.role,
+        role=f"{request.role}{_GPU}{request.nccl.total_seconds()}" if request.nccl else request.role,
         plan_only=request.plan_only,
         decider=request.decider.node,
         decider_address=request.decider.address,
@@ -147,10 +149,11 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move
+        role, _, seconds = move.role.partition(_GPU)
         return NodeMigrationRequest(
             begin.job,
             begin.tree,
-            MigrationRole(move.role),
+            MigrationRole(role),
             DecidingNode(move.decider, move.decider_address, move.decider_key),
             move.plan_only,
             move.decides,
@@ -159,6 +162,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             move.trust,
             _address_tables(move),
             begin.operation,
+            nccl=timedelta(seconds=float(seconds)) if seconds else None,
         )
     told = begin.restore
     request = _restore_from_wire(begin, told)

@@ -1,0 +1,38 @@
+"""The final dump of a migrating tree that may use GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from cw_snapshot.snapshot.cost.predict import TreeSize
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.gpu import pending_memory
+from cw_snapshot.snapshot.gpu.backend import NoGpu
+from cw_snapshot.snapshot.migration.dumps import FinalDump
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+
+
+class GpuFinalDump(FinalDump, GpuTreeTake):
+    """Moves GPU memory into the processes before their dump, and back if the migration is aborted before
+    :meth:`dismiss_guard`. After that, `gpu_rescue.restore_gpu_state` does.
+    """
+
+    def preflight(self, job: TreeSize) -> list[Finding]:
+        return super().preflight(replace(job, private_bytes=0))  # no shadow needs room
+
+    def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
+        return super()._describe(records) | self._gpu_metadata()
+
+    def dismiss_guard(self) -> None:
+        """Also end cw-gpu: if it outlived us, it would resume the source, whatever the outcome."""
+        gpu, self._gpu = self._gpu, NoGpu()
+        if gpu.pids:
+            with suppress(OSError):
+                pending_memory.record(map(int, gpu.pids), self._wanted)
+        gpu.end_stopped()
+        self.claim()[1].record_gpus(held=False)
+        super().dismiss_guard()

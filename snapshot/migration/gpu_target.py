@@ -1,0 +1,85 @@
+"""Putting the GPU memory of a migrating tree on the target's GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.restore.gpu_restore import (
+    THREADS_LIMIT,
+    GpuNotRestoredError,
+    check_gpus,
+    driver_threads,
+)
+from cw_snapshot.snapshot.take.gpu_take import PREPARE
+from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
+
+
+class TargetGpus:
+    """One session of cw-gpu, from before the pause to its end, so that the pause includes no cuInit. Call the
+    methods in the order they are defined; for a tree without GPU processes they do nothing.
+    """
+
+    def __init__(self, log: Path) -> None:
+        self._log = log
+        self._gpu: CudaBackend | None = None
+        self.restore_seconds = 0.0
+
+    def prepare(self, processes: int) -> None:
+        """Start the driver for so many CUDA processes."""
+        if processes:
+            self._gpu = CudaBackend.for_later(processes, self._log)
+            try:
+                self._gpu.initialize(PREPARE)
+            except GpuStepFailedError as error:
+                raise GpuNotRestoredError(evidence=error.evidence) from error
+
+    def restore(self, tree: Tree, metadata: Mapping[str, Any], root: Root) -> None:
+        """Copy the memory of the restored, stopped tree to the GPUs. It stays stopped, and its GPU calls
+        blocked. This comes before the commit, because it is the likeliest step to fail.
+        """
+        if "gpu" not in metadata:
+            return self.end()
+        begun, names = monotonic(), driver_threads(metadata, tree)
+        pairs, _ = check_gpus(metadata, root)
+        if self._gpu is None or len(self._gpu.pids) != len(names):  # the job has changed since the plan
+            self.end()
+            self._gpu = CudaBackend.for_later(len(names), self._log)
+        self._gpu.adopt(names, pairs)
+        try:
+            self._gpu.close(THREADS_LIMIT)
+            self._gpu.restore(gpu_copy_limit(sum(metadata["gpu"]["bytes"].values())))
+            self._gpu.open(THREADS_LIMIT)
+        except GpuStepFailedError as error:
+            raise GpuNotRestoredError(evidence=error.evidence) from error
+        self.restore_seconds = monotonic() - begun
+        return None
+
+    def dismiss(self) -> None:
+        """Keep cw-gpu from killing the tree if we die: from now on the migration's outcome decides."""
+        if self._gpu is not None:
+            self._gpu.dismiss()
+
+    def release(self) -> None:
+        """After the commit, let the tree's threads and GPU calls continue.
+
+        :raises GpuStepFailedError, GpuLostError, GpuProcessStoppedError: that failed.
+        """
+        try:
+            if self._gpu is not None:
+                self._gpu.close(THREADS_LIMIT)
+                self._gpu.unlock(GPU_UNLOCK_LIMIT)
+        finally:
+            self.end()
+
+    def end(self) -> None:
+        """End cw-gpu. Before :meth:`dismiss`, that kills the processes which it was given."""
+        gpu, self._gpu = self._gpu, None
+        if gpu is not None:
+            gpu.end(done=False)

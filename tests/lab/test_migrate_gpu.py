@@ -1,0 +1,163 @@
+"""An exact job over NCCL migrates with its GPUs (tests/fake_nccl/harness.py). n3 has another GPU."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
+from tests.engine import Engine
+from tests.fake_gpu import GPU, OTHER_GPU
+from tests.fake_nccl.harness import JOB, NcclJob, nccl_job, slow
+from tests.lab.conftest import MakeLab
+from tests.lab.faulty import Faulty
+
+pytestmark = [pytest.mark.lab, pytest.mark.root]
+PHASES = [phase.value for phase in GPU_MIGRATION][1:-1]
+
+
+@pytest.fixture
+def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
+    with nccl_job(engine, monkeypatch) as made:
+        yield made
+
+
+@pytest.fixture
+def nodes(job: NcclJob, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> Faulty:
+    fakes = job.engine.folder / "fakes"
+    (fakes / "gpus.n3").write_text(f"{OTHER_GPU}={1 << 30}")
+    (fakes / "nvidia-smi").write_text(
+        f"#!/bin/sh\ncase $(uname -n) in *n3) u={OTHER_GPU};; *) u={GPU};; esac\n"
+        "echo $u, Fake 1, 1024, 0, 1024, Disabled\n"
+    )
+    made = Faulty(job.engine, make_lab, monkeypatch, nodes=3)
+    job.logs = made.lab.folder / "nodes"
+    return made
+
+
+def words(source: str, destination: str) -> tuple[str, ...]:
+    return ("migrate", JOB, "--gpu", "--from", source, "--to", destination, "--json")
+
+
+def gpu_memory(job: NcclJob, rank: int) -> list[str]:
+    """The stand-in makes a new memfd whenever a process gets its memory back."""
+    lines = Path(f"/proc/{job.rank(rank)}/maps").read_text().splitlines()
+    return [line.split()[4] for line in lines if "memfd:gpu" in line]
+
+
+def move(job: NcclJob, source: str, destination: str, staying: int) -> Any:
+    before = gpu_memory(job, staying)
+    report = job.engine.ok(*words(source, destination)).json
+    job.trains()
+    assert before and gpu_memory(job, staying) == before
+    return report
+
+
+@pytest.mark.usefixtures("nodes")
+@pytest.mark.parametrize(("program", "net"), [("splits", "sockets"), slow("1f1b", "plugin")])
+def test_ranks_move_to_other_gpus_and_onto_a_former_node(job: NcclJob, program: str, net: str) -> None:
+    if net == "plugin":
+        job.use_plugin()
+    job.start(program, 2, "n1,n2")
+    report = move(job, "n2", "n3", staying=0)
+    assert report["pause_seconds"] > report["phase_seconds"]["down"] + report["phase_seconds"]["hold"]
+    assert report["trees"][0]["to_gpus_seconds"] > 0
+    print(report["pause_seconds"], report["phase_seconds"])
+    move(job, "n1", "n2", staying=2)  # with the roots of the unique ids
+    job.take()
+    job.ends_well()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_failures_before_the_commit_leave_the_job_training(job: NcclJob) -> None:
+    job.start("1f1b", 1, "n1,n2")
+    pid = job.rank(1)
+    for path, text, said in (
+        (job.driver_faults, "checkpoint -1 304 once", "checkpoint"),
+        (job.engine.folder / "fakes/gpus.n3", f"{OTHER_GPU}=0", "could not be restored to the GPUs"),
+    ):
+        path.write_text(text)
+        done = job.engine.run(*words("n2", "n3"))
+        assert done.code == 4 and said in done.out, done
+        job.trains()
+        assert job.rank(1) == pid
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_a_copy_outlasts_the_lease(job: NcclJob) -> None:
+    job.start("dp", 1, "n1,n2")
+    job.hurry(6)
+    job.driver_faults.write_text("checkpoint -1 wait")
+    threading.Timer(12, job.driver_faults.unlink).start()
+    move(job, "n2", "n3", staying=0)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_communicators_that_do_not_come_up(job: NcclJob) -> None:
+    job.use_stand_in()
+    job.start("dp", 1, "n1,n2")
+    job.hurry(6)
+    job.take()
+    job.faults.write_text("bootstrap 1 2")
+    done = job.engine.run(*words("n2", "n3"))
+    assert done.code == 10 and done.json["code"] == "moved-nccl-lost" and "--nodes n1,n3" in done.out, done
+    job.is_gone()
+    job.faults.unlink()
+    job.restore("--nodes", "n1,n3")
+
+
+@pytest.mark.parametrize(
+    "deaths",
+    [
+        pytest.param(["source worker after yield", "destination worker before go"], id="in-doubt"),
+        slow(["source every=cw-gpu after hold", "destination every=cw-gpu before go"]),
+        slow(["source kill before went", "source kill before switch", "staying worker before go"]),
+        *(
+            pytest.param([f"{who} after {phase}" for phase in PHASES], id=who, marks=pytest.mark.slow)
+            for who in (
+                "source kill",
+                *(
+                    f"{at} {one}"
+                    for at in ("source", "destination", "staying")
+                    for one in ("worker", "agent")
+                ),
+                "source every=cw-gpu",
+                "destination every=cw-gpu",
+            )
+        ),
+    ],
+)
+@pytest.mark.timeout(900)
+def test_the_job_lives_exactly_once(job: NcclJob, nodes: Faulty, deaths: list[str]) -> None:
+    job.start("1f1b", 1, "n1,n2")
+    places = {"source": "n2", "destination": "n3", "staying": "n1"}
+    for death in deaths:
+        where, victim, side, phase = death.split()
+        nodes.node, pid = places[where], job.rank(1)
+        done = nodes._strike(victim, side, phase, *words(places["source"], places["destination"]))
+        assert victim == "kill" or nodes._struck(victim), (death, done)
+        assert done.returncode in (0, 4, -9) or "move-un" in done.stdout, (death, done)
+        nodes.mend(victim)
+        job.trains()
+        nodes.assert_clean()
+        job.wait("one copy is left", lambda: _copies(job) == 1)
+        moved = job.rank(1) != pid
+        assert done.returncode != (4 if moved else 0), (death, done)
+        print(death, done.returncode, "moved" if moved else "stayed", flush=True)
+        if moved:
+            places["source"], places["destination"] = places["destination"], places["source"]
+    job.ends_well()
+
+
+def _copies(job: NcclJob) -> int:
+    try:
+        return sum(Path(f"/proc/{pid}/comm").read_text() == "rank-1\n" for pid in job.processes())
+    except OSError:
+        return 0
