@@ -144,6 +144,17 @@ def test_two_nodes_with_split_and_non_blocking_communicators(job: Training) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_live_migrations(job: Training) -> None:
+    job.train("n1,n2", *job.python("calls"), run=("--gpu", "--nproc-per-node", "1"), world=2)
+    for source, destination in (("n2", "n3"), ("n1", "n2")):
+        report = job.engine.ok("migrate", "train", "--gpu", "--from", source, "--to", destination, "--json")
+        print(f"paused for {report.json['pause_seconds']} s", flush=True)
+        job.wait_steps(1)
+    job.assert_undisturbed()
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("places", "world", "options"), [(ONE_NODE, 2, ("--eager",)), (TWO_NODES, 4, ())], ids=["one", "two"]
