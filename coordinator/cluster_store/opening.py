@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.input_files import CLUSTER
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
     from cw_snapshot.coordinator.settings import Settings
 
 SHARED_MARK = "uses-cluster-store"
@@ -49,6 +50,13 @@ def open_store(settings: Settings) -> ClusterStore:
         with suppress(OSError):
             mark.touch(mode=0o600, exist_ok=False)
         return _shared_store(config)
+
+
+def kubernetes_api(settings: Settings) -> KubernetesApi | None:
+    """Return the client of the API server that has the cluster's store; None if that is not in Kubernetes."""
+    from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
+
+    return store.api if isinstance(store := open_store(settings), KubernetesStore) else None
 
 
 def _stamp(path: Path) -> tuple[int, ...]:

@@ -111,6 +111,16 @@ class KubernetesApi:
                 return answer.status, {"message": answer.reason}
             return answer.status, {**json.loads(content)}
 
+    def change(self, method: str, path: str, body: object) -> dict[str, Any]:
+        """Create, patch or delete an object, and return the answer; empty if the object does not exist.
+
+        :raises KubernetesApiError: the server has refused, or has not answered.
+        """
+        status, answer = self.call(method, path, body, self.limit)
+        if status >= HTTPStatus.MULTIPLE_CHOICES and status != HTTPStatus.NOT_FOUND:
+            raise KubernetesApiError(host=self.host, path=path, why=f"{status} {answer.get('message')}")
+        return {} if status == HTTPStatus.NOT_FOUND else answer
+
     def wait_for_change(self, path: str, version: str, longest: timedelta, **query: str) -> None:
         """Return when a list may differ from its resource version `version`, or after `longest`.
 

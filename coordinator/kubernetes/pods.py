@@ -1,4 +1,4 @@
-"""Parses what policies need to know about a job's pod and its nodes. Pure."""
+"""Parses what policies and migrations need to know about a job's pods and nodes. Pure."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 _JOBSET = "jobset.sigs.k8s.io/jobset-name"
+POD_LABEL = "kubernetes.pod"
+"""The key of the label in a tree's record whose value is the name of its pod. A job's record has that of its
+first pod.
+"""
+MIGRATING = "cw-snapshot/migrating"
+"""The key of the label and the annotation of a pod or node that a migration has changed for its duration."""
 CORDON = "node.kubernetes.io/unschedulable"
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 """The taint by which an operator or a fencing controller says that a node is powered off ("Non-graceful node
@@ -16,6 +22,41 @@ _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeD
 """The keys of the taints that show that an autoscaler is draining a node: Karpenter's (one since its version
 1.0, one before) and the cluster autoscaler's. These drain a node without cordoning it.
 """
+
+
+def namespace_of(owner: str) -> str:
+    """Return the Kubernetes namespace in a job's owner (`kubernetes:NAME`), or "". It is not read from the
+    job's labels, since a job can set those to anything.
+    """
+    kind, _, name = owner.partition(":")
+    return name if kind == "kubernetes" else ""
+
+
+def pod_path(namespace: str, name: str = "") -> str:
+    """Return the API path of a pod, or of the list of a namespace's pods."""
+    return f"/api/v1/namespaces/{namespace}/pods/{name}".removesuffix("/")
+
+
+def true_conditions(found: Any) -> set[str]:
+    """Return the types of the conditions that hold for a Pod or a Job."""
+    return {one["type"] for one in found.get("status", {}).get("conditions", ()) if one["status"] == "True"}
+
+
+def has_ended(pod: Any) -> bool:
+    """Return whether a core/v1 Pod has exited, or is being deleted."""
+    return bool(pod["metadata"].get("deletionTimestamp")) or pod["status"]["phase"] in ("Succeeded", "Failed")
+
+
+def why_waiting(pod: Any) -> str:
+    """Return why a core/v1 Pod does not run yet, in the scheduler's or the kubelet's words; "" if it runs."""
+    status = pod["status"]
+    if status["phase"] == "Running":
+        return ""
+    reasons = [one["state"].get("waiting", {}) for one in status.get("containerStatuses", ())]
+    reasons += [one for one in status.get("conditions", ()) if one["status"] == "False"]
+    return next(
+        filter(None, (one.get("message") or one.get("reason") for one in reasons)), str(status["phase"])
+    )
 
 
 def taints_of(node: Any) -> frozenset[str]:

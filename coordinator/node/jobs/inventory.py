@@ -17,8 +17,12 @@ def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
     at all.
     """
     job, stores = question["job"], tree_stores(settings.state_dir)
-    found = [_tree_state(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
-    return {"trees": found, "idle": not any(running_jobs(settings.state_dir))}
+    views = {tree: store.find(job) for tree, store in stores.items() if store.knows(job)}
+    return {
+        "trees": [_tree_state(tree, view) for tree, view in views.items()],
+        "idle": not any(running_jobs(settings.state_dir)),
+        "pods": {str(tree): view.record.labels.get("kubernetes.pod", "") for tree, view in views.items()},
+    }
 
 
 def running_jobs(state_dir: Path) -> Iterator[str]:

@@ -93,6 +93,8 @@ class TreesAnswer(TypedDict):
     trees: list[TreeStateJson]
     idle: bool
     """The node runs no job at all."""
+    pods: NotRequired[dict[str, str]]
+    """By tree number, the name of its Kubernetes pod, or "". Absent from the answers of older agents."""
 
 
 class RemoveQuestion(JobQuestion):
