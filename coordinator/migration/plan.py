@@ -29,7 +29,6 @@ that mypy checks their use.
 _PARTS = {
     "nccl": "NCCL down and up",
     "gpus": "GPU memory to the host and back",
-    "driver": "the driver's start",
     "criu": "criu",
     "link": "the link",
 }

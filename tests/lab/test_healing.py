@@ -39,13 +39,16 @@ policies:
 
 
 class Runner:
+    selects = "train"
+
     def __init__(self, cluster: Cluster) -> None:
         self.engine = cluster.engine
         self.file, self.log, self.metrics = (self.engine.folder / n for n in ("p.yaml", "p.log", "p.prom"))
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self, *fields: str) -> None:
-        self.file.write_text(POLICY + "".join(f"    {field}\n" for field in fields))
+        policy = POLICY.replace("job_id: train", f"job_id: {self.selects}")
+        self.file.write_text(policy + "".join(f"    {field}\n" for field in fields))
         self.file.chmod(0o600)
         with self.log.open("w") as log:
             words = ("policy", "run", self.file, "--metrics-file", self.metrics)

@@ -11,10 +11,6 @@ _NCCL_SECONDS = 5.0
 """The assumed time to reach a quiesce point, and to destroy and recreate the communicators, until a take of
 the job has measured it.
 """
-_DRIVER_SECONDS = 2.7
-"""The time that a user of NVIDIA's cuda-checkpoint reports for `cuInit`. The destination's cw-gpu calls it
-in the pause.
-"""
 
 
 def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: bool) -> GpuPauseFigures:
@@ -37,7 +33,6 @@ def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: boo
     seconds = {
         "nccl": (rates.nccl_seconds or _NCCL_SECONDS) if nccl else 0.0,
         "gpus": copied * rates.gpu_seconds_per_byte,
-        "driver": _DRIVER_SECONDS if take.facts.gpu_processes else 0.0,
         "criu": 2 * dump,  # the restore is taken to last as long
     }
     return {"seconds": {name: round(part, 3) for name, part in seconds.items()}, "assumed": assumed}

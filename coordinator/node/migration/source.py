@@ -7,8 +7,10 @@ from datetime import timedelta
 from typing import cast
 
 from cw_snapshot.coordinator.node.lease_guard_start import lease_of
+from cw_snapshot.coordinator.node.migration.gpu_pause import predict_gpu_pause
 from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
 from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.operations.take_predictor import TakePredictor
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
@@ -28,6 +30,7 @@ from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
+from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 _SAMPLE_TIME = timedelta(seconds=2)
@@ -125,7 +128,15 @@ class SourceParticipant(MigrationParticipant):
             "bytes": private + whole,
             "changing_bytes": changing + whole,
             "link_bytes_per_second": round(rate),
+            **(self._predict_gpus() if gpus else {}),
         }
+
+    def _predict_gpus(self) -> TreeFigures:
+        gpus = self._gpus
+        take = TakePredictor(self._request.job, self._settings).predict(gpus.count_gpus(self._job))
+        nccl = bool(NcclRanks(member.pid for member in gpus.tree.living).pids)
+        pause = predict_gpu_pause(take, gpus.bytes_by_gpu.values(), nccl=nccl)
+        return {"gpu_bytes": gpus.gpu_bytes, "gpu_pause": pause}
 
     def _dump(self) -> SourceDumpResult:
         return {"sockets": self._tree.skeleton(), **self._tree.connections.facts}

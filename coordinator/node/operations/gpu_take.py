@@ -86,6 +86,12 @@ class GpuTakeParticipant(TakeParticipant):
             self._with_gpus.release()
         return self._pause_over()
 
+    def finish(self, *, durable: bool) -> None:
+        super().finish(durable=durable)
+        # In a cluster only this node knows how fast its GPUs copy. Later predictions read it there.
+        if self._context.confer and self._context.op and not self._request.plan_only:
+            self._context.op.result = dict(self.report.to_json())
+
     def explain(self, error: BaseException) -> BaseException:
         # The job may have crashed by now, but not by its own fault.
         return error if isinstance(error, GpuCopyLostError) else super().explain(error)

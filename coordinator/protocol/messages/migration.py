@@ -62,7 +62,7 @@ class GpuPauseFigures(TypedDict):
     """What a source predicts about the pause of a migration with GPUs."""
 
     seconds: dict[str, float]
-    """The parts `nccl`, `gpus`, `driver` and `criu`. The coordinator adds the time on the link."""
+    """The parts `nccl`, `gpus` and `criu`. The coordinator adds the time on the link."""
     assumed: list[str]
     """The parts that a take would have measured, if there had been one."""
 

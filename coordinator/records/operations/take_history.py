@@ -76,7 +76,7 @@ def _past_take(record: Any) -> PastTake | None:
         result = record["result"]
         return PastTake(
             record["job"],
-            record["repository"],
+            record.get("repository", ""),  # a node's record of its part has none
             result["pages"]["seen_bytes"],
             result["pages"]["stored_bytes"],
             result["store_seconds"],
