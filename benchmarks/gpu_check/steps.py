@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import program
 
-GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes")
+GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes", "migrate")
 _HERE = Path(__file__).resolve().parent
 _JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
@@ -79,6 +79,7 @@ class Check:
             self._torch,
             self._all_gpus,
             self._nodes,
+            self._migrate,
         )
         for name, group in zip(GROUPS, groups, strict=True):
             if name in (self._options.only or GROUPS):
@@ -165,6 +166,13 @@ class Check:
         self._ladder(
             "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
         )
+
+    def _migrate(self) -> None:
+        """The job runs on all nodes but the last, which is the spare."""
+        nodes = self._options.nodes
+        training = self._spread("migrate", nodes[:-1])
+        lacks = self._no_nccl if training.nodes else "needs two nodes in --nodes"
+        self._do("live migration, there and back", partial(self._jobs.migrate, training, nodes[-1:]), lacks)
 
     def _ladder(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
         """Each step adds one thing that can fail."""

@@ -167,6 +167,16 @@ class Trainings:
         facts["seconds"] = round(time.monotonic() - begun, 2)
         self.goes_on()
 
+    def migrate(self, training: Training, spare: Sequence[str], facts: Facts) -> None:
+        """Migrate the tree of rank 0 to the spare and back, and record each pause beside its prediction."""
+        self.use(training)
+        first, kept = training.nodes[0], ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
+        for way, source, destination in (("there", first, spare[0]), ("back", spare[0], first)):
+            self._sound = False
+            report = self.command("migrate", self._id, "--gpu", "--from", source, "--to", destination)
+            facts[way] = {name: report[name] for name in (*kept, "trees", "findings")}
+            self.goes_on()
+
     def _kill(self) -> None:
         self.command("stop", self._id, "--grace", "0s", may_fail=True)
 

@@ -157,6 +157,18 @@ def test_two_nodes(make_lab: MakeLab) -> None:  # noqa: F811
 
 
 @pytest.mark.slow
+@pytest.mark.lab
+@pytest.mark.parametrize("fault", ["", "checkpoint -1 304\n"], ids=["works", "the driver fails"])
+def test_a_live_migration(make_lab: MakeLab, fault: str) -> None:  # noqa: F811
+    Path("faults").write_text(fault)
+    steps = check("--only=migrate", "--nodes", "n1,n2,n3", "--cluster", make_lab(3, 1).cluster_file)
+    step = steps["live migration, there and back"]
+    assert step["verdict"] == ("FAILED" if fault else "ok"), step["why"]
+    if not fault:
+        assert [step["facts"][way]["trees"][0]["to"] for way in ("there", "back")] == ["n3", "n1"]
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_packed_into_a_bundle(tmp_path: Path) -> None:
     subprocess.run([PROJECT / "scripts/gpu_check", "pack", "3.12"], check=True)
