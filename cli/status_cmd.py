@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
@@ -11,6 +12,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text, truncate
 from cw_snapshot.coordinator.inspect.recoveries import fold_restores, recovery_text
+from cw_snapshot.coordinator.inspect.unhealed import unhealed_jobs
 from cw_snapshot.coordinator.records.operation_records import DIED, ELSEWHERE, RUNNING
 from cw_snapshot.coordinator.records.operations.lookup import summaries
 from cw_snapshot.coordinator.records.requester import format_requester
@@ -108,9 +110,15 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
 
     With a cluster store, the list includes what other machines do to jobs on several nodes. One of their
     commands also shows as `died` while it is stopped or cut off from the store.
+
+    Below the list are the jobs that their policy should recover or migrate but can't, each with a fix.
     """
-    context.store()
-    found = summaries(context.settings, job, lambda text: note(f"warning: {text}"))
+    records, problems = context.store(), list[str]()
+    found = summaries(context.settings, job, problems.append)
+    # Don't wait twice for a store that is away.
+    unhealed = list(unhealed_jobs(context.settings, records, job, problems.append, on_nodes=not problems))
+    for problem in problems:
+        note(f"warning: {problem}")
     operations = shown(found, everything=everything)
 
     def text() -> None:
@@ -119,7 +127,10 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
         for operation in operations:
             if operation["standing"] == RUNNING and len(operation["progress"]) > 1:
                 click.echo(_of_nodes(operation))
+        for name, obstacle in unhealed:
+            click.echo(f"{name}: {obstacle}")
 
-    context.answer("status", {"operations": operations}, text)
+    cannot_heal = [{"job": name, **asdict(obstacle)} for name, obstacle in unhealed]
+    context.answer("status", {"operations": operations, "cannot_heal": cannot_heal}, text)
     if not context.json and any(operation["standing"] == DIED for operation in operations):
         note("note: if a command died, `cw-snapshot doctor` shows what it left behind")

@@ -58,6 +58,14 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} has lost {{ $value }} nodes and is still down"
           description: "The runner's log says why; so does `cw-snapshot recover {{ $labels.job_id }} --plan`."
+      - alert: JobCannotBeHealed
+        # Longer than the default `cool_down`, which passes by itself.
+        expr: cw_snapshot_cannot_heal > 0
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: "policy {{ $labels.policy }} can't {{ $labels.action }} {{ $labels.job_id }} ({{ $labels.code }})"
+          description: "`cw-snapshot status {{ $labels.job_id }}` gives the reason and a fix."
       - alert: LastWitnesses
         expr: cw_snapshot_witness_margin < 1
         for: 2m

@@ -97,6 +97,14 @@ def _problems(found: StatusOverview) -> Iterator[Html]:
     if lines := [tag("p", truncate(line, LONGEST)) for line in found.unread]:
         shown = cluster_sections.first_few(lines, _PROBLEMS)
         yield tag("section.notice.watch", tag("h2", "Could not read"), *shown, id="unread")
+    unhealed = [
+        tag("p", tag("b", job.id), f": {truncate(str(obstacle), LONGEST)}")
+        for job in (rated.job for rated in found.jobs if rated.job.may_run)
+        for obstacle in job.obstacles
+    ]
+    if unhealed:
+        shown = cluster_sections.first_few(unhealed, _PROBLEMS)
+        yield tag("section.notice.watch", tag("h2", "Can't be healed"), *shown, id="unhealed")
     if found.prune_failure:
         yield tag("section.notice.watch", tag("h2", "Pruning fails"), truncate(found.prune_failure, LONGEST))
 

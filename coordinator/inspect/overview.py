@@ -166,8 +166,10 @@ class _OverviewReader:
     def _policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
         job.stats = read_stats(documents, job.id)
         self._begun.setdefault(job.stats.newest, float(job.stats.newest_at))
+        job.obstacles = job.stats.obstacles if job.may_run else []
         if any(job.id == record.id and not record.stop_asked for record in self._on_nodes):
             state = HealingStateStore(documents, boot_id()).load(job.id, Instant.now())
+            job.obstacles = state.obstacles
             if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
                 job.outage = state.outage
 
@@ -349,12 +351,14 @@ class _OverviewReader:
         for job in jobs:
             texts.update((job.command, job.labels), job.stats.failing.values())
             texts.update(op.text for op in job.operations)
+            texts.update(obstacle.message for obstacle in job.obstacles)
             texts.update(finding.evidence for finding in job.findings)
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
             job.command, job.labels = clean[job.command], clean[job.labels]
             job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
+            job.obstacles = [replace(one, message=clean[one.message]) for one in job.obstacles]
             job.stats.failing = {
                 # A hook's command line and output may hold anything.
                 task: "a hook failed; see the runner's log" if why.startswith("hook ") else clean[why]

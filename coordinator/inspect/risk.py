@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from cw_snapshot.coordinator.policy.healing.outages import Outage
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
@@ -89,6 +90,8 @@ class JobOverview:
     """When the witnesses last heard from a tree that is lost."""
     outage: Outage | None = None
     """What a policy runner has saved about the job's loss of nodes."""
+    obstacles: list[Obstacle] = field(default_factory=list)
+    """Why the job's policy can't heal it."""
 
     @property
     def may_run(self) -> bool:
@@ -154,6 +157,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     if takes and takes[-1].failed and takes[-1].at >= int(saved or job.started or 0):
         failing.add("take")
     risks += [f"the last {task} failed" for task in sorted(failing)]
+    doubts += [obstacle.headline for obstacle in job.obstacles]
     if not job.stats.schedule:
         doubts.append("no schedule")
     elif not runner:

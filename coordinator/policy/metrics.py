@@ -85,6 +85,7 @@ class PolicyMetrics:
         """Recompute the metrics of the watched jobs, and publish them."""
         families = [*_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())]
         families += _healing_families(self._supervisors)
+        families.append(_obstacle_family({job: job_states[job].stats for job in watched}, self._supervisors))
         families += _expiry_families(self._expiries())
         if self._election and self._election.status.shared:
             families += _election_families(self._election)
@@ -127,6 +128,19 @@ def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, floa
             phases.add_metric((*labels, phase), seconds)
     yield from gauges.values()
     yield from (takes, failures, deleted, phases)
+
+
+def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSupervisor]) -> Metric:
+    family = GaugeMetricFamily(
+        "cw_snapshot_cannot_heal",
+        "1 for each reason why the job's policy can't recover or migrate it.",
+        labels=(*_JOB, "action", "code"),
+    )
+    jobs = [(job, one.policy, one.obstacles) for job, one in stats.items()]
+    jobs += [(one.job, one.rules.policy, one.obstacles) for one in supervisors if one.open]
+    for labels in sorted({(job, policy, o.action, o.code) for job, policy, found in jobs for o in found}):
+        family.add_metric(labels, 1)
+    return family
 
 
 def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]:

@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.healer import Healer
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle, obstacles_of_kind
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
@@ -319,8 +320,12 @@ class PolicyRunner:
         self._rules = assign_rules(self._document, jobs)
         watched: dict[PolicyTask, dict[str, ScheduledJob]] = {task: {} for task in PolicyTask}
         schedules: dict[str, dict[str, Any]] = {name: {} for name in before - handed_over}
+        obstacles: dict[str, list[Obstacle]] = {}
         for job in jobs:
             if rules := self._rules.get(job.id):
+                obstacles[job.id] = obstacles_of_kind(job, rules)
+                for obstacle in obstacles[job.id]:
+                    log(f"{job.id}: warning: {obstacle}")
                 with isolate_job_errors(job.id, log):
                     self._load_state(job.id, shared if shared and job.shared else own, now)
                     tasks = self._tasks_of(job, rules, now)
@@ -340,9 +345,9 @@ class PolicyRunner:
         for name in sorted(after - before):
             self.deps.log(f"{name}: protected by policy {self._rules[name].policy}")
         for name, schedule in schedules.items():
-            stats = self._job_states[name].stats
-            if (name in after and name not in before) or stats.schedule != schedule:
-                stats.schedule = schedule
+            stats, current = self._job_states[name].stats, (schedule, obstacles.get(name, []))
+            if (name in after and name not in before) or (stats.schedule, stats.obstacles) != current:
+                stats.schedule, stats.obstacles = current
                 self._save(name, now)
         for name in sorted(before - after - handed_over):
             self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")

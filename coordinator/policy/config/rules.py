@@ -76,6 +76,8 @@ class RunningJob:
     """The job's record, if it is in a cluster's store and the leader of the runners serves the job. The
     runner's state of the job is then in that store too.
     """
+    in_container: bool = False
+    """Whether a job of this machine alone runs behind a cw-standby."""
 
 
 @dataclass(frozen=True, slots=True)

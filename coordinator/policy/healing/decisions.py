@@ -16,12 +16,26 @@ from typing import Any
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import Outage
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
 _REFRESH = 300.0
 """Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
 _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
+_FIXES = {
+    "busy": "wait for that operation, or abort it",
+    "cool-down": "wait, or migrate it by hand",
+    "gpu-failed": "run that, or set `recover: {failed_gpus: true}` to have the policy do it",
+    "interrupted": "none; the policy tries again after its `cool_down`",
+    "no-spares": "free or add a node, or name others in the policy's `spares`",
+    "not-recorded": "make room in the state directory",
+    "not-watched": "recover it by hand",
+    "out-of-moves": "migrate it by hand, or raise `per_hour`",
+    "out-of-tries": "find in the job's log why it does not stay up, then recover it by hand",
+    "slow-again": "see `cw-snapshot links`, or migrate it by hand",
+}
+"""What the user can do about the runner's own reasons not to heal a job, by their code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +91,8 @@ class HealingState:
     """
     unsent: tuple[str, dict[str, Any]] | None = None
     """The cause and the fields of an event `healed` that the webhook may not have got yet."""
+    obstacles: list[Obstacle] = field(default_factory=list)
+    """What keeps the runner from healing the job at present, for `status` and the status page."""
 
     @property
     def unfinished(self) -> bool:
@@ -113,6 +129,13 @@ class Blocker:
 
     code: str
     message: str
+    fix: str = field(default="", compare=False)
+    """What to do about it, unless the message or `_FIXES` says so."""
+
+    def obstacle(self, action: str) -> Obstacle:
+        message, _, fix = self.message.partition(" Fix: ")
+        fix = fix or self.fix or _FIXES.get(self.code, "run `cw-snapshot doctor`, and read the runner's log")
+        return Obstacle(action, self.code, message, fix)
 
 
 def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:

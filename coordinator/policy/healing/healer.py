@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
     blocker_from_error,
 )
 from cw_snapshot.coordinator.policy.jobs.discovery import RecentRecords, healable_jobs
+from cw_snapshot.coordinator.policy.jobs.obstacles import actions_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
@@ -150,6 +151,7 @@ class Healer:
                 task.add_done_callback(self._tasks.discard)
             if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
                 supervisor.rules, supervisor.executor = replace(rules, term=term), executor
+                supervisor.keep_obstacles(actions_of(rules))
                 supervisor.listed = listed[job]
         self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
@@ -202,7 +204,7 @@ class Healer:
 
 
 def _unsupervised(state: HealingState) -> HealingState:
-    return replace(state.unwatched(), moving=False, attempt=None)
+    return replace(state.unwatched(), moving=False, attempt=None, obstacles=[])
 
 
 async def _repeat(
@@ -223,13 +225,14 @@ async def _repeat(
         wake.clear()
         try:
             await step()
+            supervisor.clear_obstacles(repr(step))
         except Exception as error:  # not even a defect may end the watch
             if supervisor.ticks - failed_at > HOUR:  # report it again
                 supervisor.reset_log_topics(repr(step))
             blocker, failed_at = blocker_from_error(error), supervisor.ticks
-            new = supervisor.log_once(
-                repr(step), f"healing is held up ({blocker.code}): {blocker.message}", blocker.code
-            )
+            # Migrations, too, depend on the loop that looks for lost nodes.
+            needed_for = (why or "node loss") if supervisor.rules.recover else "sick node"
+            new = supervisor.report_obstacle(repr(step), needed_for, "healing is held up", blocker)
             if new and why and (supervisor.whole or supervisor.state.watched is not None):
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     misspelled_node_warnings,
 )
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+_ACTIONS = {"node loss": RECOVER, "lease": RECOVER, "sick node": MIGRATE}
+"""The kind of healing that each cause of an alert calls for."""
 _THREADS = 256
 """The size of the thread pool for the runner's blocking calls to agents and schedulers. It is large so that
 calls which wait for dead nodes don't delay other jobs.
@@ -49,7 +52,7 @@ not seen running, such as old ones. With more, agents answer so late that they c
 
 def blocker_from_error(error: Exception) -> Blocker:
     if isinstance(error, CwError):
-        return Blocker(error.code, "; ".join([error.message, *error.evidence]))
+        return Blocker(error.code, "; ".join([error.message, *error.evidence]), error.fix)
     return Blocker("internal", f"{type(error).__name__}: {error}")
 
 
@@ -126,6 +129,8 @@ class JobSupervisor:
     webhook, each as (event name, cause, further fields). A separate loop sends them, so that this never
     delays a recovery.
     """
+    _obstacles: dict[str, Obstacle] = field(default_factory=dict)
+    """By topic, what keeps the job from being healed. A new runner finds them anew."""
     _logged: dict[str, object] = field(default_factory=dict)
     _named: list[HealthIssue] = field(default_factory=list)
     _unsaved: Blocker | None = None
@@ -155,6 +160,7 @@ class JobSupervisor:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
         next call then tries again.
         """
+        state = replace(state, obstacles=self.obstacles)
         if state != self.state or self._unsaved:
             self.state, self._unsaved = state, None
             try:
@@ -180,11 +186,13 @@ class JobSupervisor:
         if new := self._logged.get(topic) != (gist or line):
             self._logged[topic] = gist or line
             self.log(line)
+            self.clear_obstacles(topic)
         return new
 
     def reset_log_topics(self, *topics: str) -> None:
         for topic in topics:
             self._logged.pop(topic, None)
+        self.clear_obstacles(*topics)
 
     def alert(self, why: str, what: str, blocker: Blocker, evidence: Sequence[str]) -> None:
         """Log that an automatic recovery or migration has failed or was refused, and queue that for the
@@ -192,8 +200,37 @@ class JobSupervisor:
         """
         if blocker.code == NotLeaderError.code:
             return
-        if self.log_once(why, f"{what} ({blocker.code}): {blocker.message}", blocker.code):
+        if self.report_obstacle(why, why, what, blocker):
             self.announce_error(why, blocker, evidence)
+
+    @property
+    def obstacles(self) -> list[Obstacle]:
+        """What keeps the job from being healed as its policy asks; one for each action and code."""
+        return list({(one.action, one.code): one for one in self._obstacles.values()}.values())
+
+    def report_obstacle(self, topic: str, why: str, what: str, blocker: Blocker) -> bool:
+        """Show in the metrics, `status` and the status page that the job can't be healed, until `topic` is
+        cleared, reset or gets another line. Log it unless the topic's last line had the same code, and return
+        whether it was logged.
+
+        :param why: the cause that calls for healing, a key of `_ACTIONS`.
+        :param what: how the log's line begins.
+        """
+        obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
+        line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
+        new = self.log_once(topic, line, blocker.code)
+        if topic not in self._obstacles:  # its details may change at every poll
+            self._obstacles[topic] = obstacle
+            self.save_state(self.state)
+        return new
+
+    def clear_obstacles(self, *topics: str) -> None:
+        if [topic for topic in topics if self._obstacles.pop(topic, None)]:
+            self.save_state(self.state)
+
+    def keep_obstacles(self, actions: Collection[str]) -> None:
+        """Clear the obstacles to all other kinds of healing, which the policy no longer asks for."""
+        self.clear_obstacles(*(topic for topic, one in self._obstacles.items() if one.action not in actions))
 
     def announce_error(self, why: str, blocker: Blocker, evidence: Sequence[str]) -> None:
         more = {"code": blocker.code, "message": blocker.message, "evidence": list(evidence)}

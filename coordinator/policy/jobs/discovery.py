@@ -128,7 +128,8 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
             with isolate_job_errors(record.id, log):
                 begun = record.init_starttime / _TICKS  # since boot, see proc(5)
                 job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
-                yield sanitize_job(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
+                job = replace(job, namespace=_namespace(record.owner), owner=owner_of(record))
+                yield sanitize_job(replace(job, in_container=bool(record.standby)))
 
 
 def _shared_records(

@@ -21,6 +21,7 @@ from pydantic import ConfigDict, TypeAdapter
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.rules import TakeTimes
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
@@ -98,6 +99,8 @@ class JobStats:
     """The job's schedule of takes, for the status page: the policy's fields `cron` and `timezone`, and
     `every`, `start_after` and `jitter` in seconds. Empty if no takes are scheduled.
     """
+    obstacles: list[Obstacle] = field(default_factory=list)
+    """Why a job of this kind is not healed, although its policy asks for that."""
 
     @property
     def message(self) -> str:
@@ -159,6 +162,7 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
             raise ValueError(f"its schema is {document['schema']}")
         for name in _STATS_FIELDS & set(document["story"]):
             setattr(stats, name, type(getattr(stats, name))(document["story"][name]))
+        stats.obstacles = [Obstacle(**one) for one in document["story"].get("obstacles", ())]
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=documents.place(SCHEDULES, job), why=str(error)) from error
     stats.failing = {task: str(why) for task, why in stats.failing.items()}

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
 from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
+from cw_snapshot.coordinator.policy.healing.decisions import Blocker
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
@@ -433,6 +434,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
         Straggler("none"),
     )
     supervisor.witness_margin = 0
+    supervisor.alert("sick node", "not migrated", Blocker("no-spares", "none"), ())
     election = Election(Settings(tmp_path), print)
     election.status = ElectionStatus(shared=True)
     metrics = PolicyMetrics(None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election)

@@ -1,0 +1,57 @@
+"""Why a policy can't recover or migrate a job that it selects, and what to do about it. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # it imports pydantic, which `status` can do without
+    from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
+
+RECOVER, MIGRATE = "recover", "migrate"
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """What keeps a policy from healing a job. It is logged once, and while it lasts it is exported as a
+    metric and saved for `status` and the status page.
+    """
+
+    action: str
+    """`RECOVER` or `MIGRATE`."""
+    code: str
+    message: str
+    fix: str
+
+    @property
+    def headline(self) -> str:
+        return f"its policy can't {self.action} it ({self.code})"
+
+    def __str__(self) -> str:
+        return f"{self.headline}: {self.message.rstrip('.')}. Fix: {self.fix}"
+
+
+def actions_of(rules: JobRules) -> list[str]:
+    """Return the kinds of healing that a policy asks for. A paused policy asks for none."""
+    wanted = {RECOVER: rules.recover, MIGRATE: rules.migrate}
+    return [action for action, config in wanted.items() if config and not rules.paused]
+
+
+def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
+    """Return why a job is of a kind that no runner watches for healing: only jobs on a cluster's nodes have a
+    record that outlives their node.
+    """
+    if job.hosts:
+        return []
+    code, message = "one-machine", "it was not started on a cluster's nodes"
+    fixes = dict.fromkeys((RECOVER, MIGRATE), "start it with `run --nodes`, even on one node")
+    if job.in_container:
+        code, message = "one-container", "policies heal only jobs of several containers"
+        fixes = {
+            RECOVER: "have your scheduler start the container again, which resumes from the newest snapshot",
+            MIGRATE: f"start a second container on another node, then `cw-snapshot migrate {job.id}` here",
+        }
+        if job.namespace:
+            fixes[MIGRATE] = "use `triggers: [on_drain]` with `after_notice: stop`"
+    other = "; or give it a policy that does not heal"
+    return [Obstacle(action, code, message, fixes[action] + other) for action in actions_of(rules)]

@@ -1,0 +1,153 @@
+"""A job that its policy can't heal says so: once in the log, and in the metrics, `status` and the status page
+for as long as that lasts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.cli.status_page.page import render
+from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.cluster.agents import NoClusterError
+from cw_snapshot.coordinator.inspect.overview import read_overview
+from cw_snapshot.coordinator.inspect.unhealed import unhealed_jobs
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.healing import healer
+from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
+from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.policy.runner import PolicyRunner
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
+from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.launch import LaunchedTree
+from tests.coordinator.policy.test_runner import POLICY, World
+from tests.coordinator.policy.ward import Ward, rules_with
+
+SPARES = set("cdefghij")
+
+
+def in_metrics(metrics: PolicyMetrics) -> list[tuple[str, str]]:
+    (family,) = (one for one in metrics.collect() if one.name == "cw_snapshot_cannot_heal")
+    return [(sample.labels["action"], sample.labels["code"]) for sample in family.samples]
+
+
+def in_status(folder: Path, records: JobRecords | None = None) -> list:
+    found = unhealed_jobs(Settings(folder), records or JobRecords(folder), None, pytest.fail, on_nodes=True)
+    return [obstacle for _, obstacle in found]
+
+
+def shown(ward: Ward) -> list[tuple[str, str]]:
+    """Return the action and code of each obstacle, on which the metrics and `status` must agree."""
+    metrics = PolicyMetrics(None, [ward.supervisor])
+    metrics.update({}, set())
+    assert sorted((one.action, one.code) for one in in_status(ward.folder)) == in_metrics(metrics)
+    return in_metrics(metrics)
+
+
+def ward_in(folder: Path, *fields: str) -> Ward:
+    ward = Ward(folder, *fields)
+    ward.job = replace(ward.job, started=now_text(), owner="uid:1234")
+    JobRecords(folder).cluster.save(ward.job)
+    ward.wait()
+    assert shown(ward) == []
+    return ward
+
+
+def test_a_job_of_one_machine(tmp_path: Path) -> None:
+    world, records = World(tmp_path), JobRecords(tmp_path)
+    world.file.write_text(POLICY + "    on_node_loss: recover\n")
+    world.job("a")
+    us = LaunchedTree(os.getpid(), procfs.read_stat(os.getpid()).starttime, 2)
+    records.save(new_record("a", 0, us, root=2, command=[], folder="", log="", status=tmp_path / "none"))
+
+    async def polls(runner: PolicyRunner, metrics: PolicyMetrics) -> None:
+        runner.deps.metrics, looks = metrics.update, world.looks
+        await world.until(lambda: world.looks > looks + 3)
+
+    async def test(runner: PolicyRunner) -> None:
+        await polls(runner, metrics := PolicyMetrics())
+        assert in_metrics(metrics) == [("recover", "one-machine")]
+
+    world.run(test)
+    (line,) = (line for line in world.told if "one-machine" in line)
+    assert "Fix: start it with `run --nodes`" in line
+    assert [f"a: warning: {one}" for one in in_status(tmp_path)] == [line]
+    page = render(read_overview(Settings(tmp_path), timedelta(seconds=60), snapshots=False)).decode()
+    assert "Fix: start it with `run --nodes`" in page
+
+    world.file.write_text(POLICY)
+    world.run(lambda runner: polls(runner, PolicyMetrics()))
+    assert in_status(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("job", "fields", "expected"),
+    [
+        ({"in_container": True}, "", ["one-container"] * 2),
+        ({"in_container": True, "namespace": "ml"}, "", ["one-container"] * 2),
+        ({"hosts": ("n1",)}, "", []),
+        ({}, ", paused: true", []),
+    ],
+)
+def test_kinds_of_jobs(job: dict, fields: str, expected: list[str]) -> None:
+    rules = rules_with("on_node_loss: recover, migrate: {on: [nic]}" + fields)
+    assert [one.code for one in obstacles_of_kind(RunningJob("j", 0, 0.0, **job), rules)] == expected
+
+
+def test_a_sick_node_without_a_spare(tmp_path: Path) -> None:
+    ward = ward_in(tmp_path)
+    ward.sick, ward.dead = {"a"}, set(SPARES)
+    ward.wait(times=5)
+    assert shown(ward) == [("migrate", "no-spares")]
+    (line,) = (line for line in ward.log if "no-spares" in line)
+    assert "Fix: free or add a node" in line
+    ward.sick = set()
+    ward.wait(1000)
+    assert shown(ward) == []
+
+
+def test_a_lost_node_without_a_spare(tmp_path: Path) -> None:
+    ward = ward_in(tmp_path)
+    ward.dead = {"a", *SPARES}
+    ward.wait(times=3)
+    assert shown(ward) == [("recover", "no-spares")]
+    ward.dead = {"a"}
+    ward.wait()
+    assert shown(ward) == []
+
+
+def test_an_error_that_holds_up_the_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(healer, "_AFTER_ERROR", timedelta())
+    monkeypatch.setattr(healer, "_POLL_INTERVAL", timedelta(milliseconds=1))
+    ward, seen = ward_in(tmp_path), []
+
+    async def step() -> None:
+        seen.append(shown(ward))
+        ward.supervisor.open = len(seen) < 4
+        if len(seen) < 3:
+            raise NoClusterError
+
+    asyncio.run(healer._repeat(ward.supervisor, step, "node loss"))
+    assert seen == [[], *[[("recover", NoClusterError.code)]] * 2, []]
+    (line,) = (line for line in ward.log if "held up" in line)
+    assert NoClusterError().fix in line
+
+
+def test_a_user_learns_nothing_of_other_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ward = ward_in(tmp_path)
+    ward.sick, ward.dead = {"a"}, set(SPARES)
+    ward.wait()
+    assert "does not answer" in in_status(tmp_path)[0].message
+    monkeypatch.setitem(caller_context.identity, "via", caller_context.SOCKET)
+    monkeypatch.setitem(caller_context.identity, "uid", 1234)
+    assert in_status(tmp_path, UserJobRecords(tmp_path, 99)) == []
+    (own,) = in_status(tmp_path, UserJobRecords(tmp_path, 1234))
+    assert (own.code, "does not answer" in own.message) == ("no-spares", False)
