@@ -29,7 +29,7 @@
 /* The agent sends this when another container of the job got its notice. */
 #define PEERS_NOTICE SIGPWR
 
-enum { NO_STATUS = -1, RETRY_MS = 500, RESTART_SECONDS = 30, FOR_EVER = -1 };
+enum { NO_STATUS = -1, AGAIN = -1, RETRY_MS = 500, RESTART_SECONDS = 30, FOR_EVER = -1 };
 
 static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
 			       SIGUSR1, SIGUSR2, SIGWINCH, SIGXCPU, PEERS_NOTICE };
@@ -38,6 +38,12 @@ static struct options options;
 static int signals;
 static pid_t front; /* our other half (reaper.c); 0 if we are pid 1 */
 static int early_notice; /* came while the job was being started or restored */
+static double early_notice_came;
+/* The job runs elsewhere, and a migration may bring a tree. Until the agent says `restored`, what the tether
+ * tells may be of a copy that was discarded. */
+static int expecting;
+static int restored;
+static double give_up; /* when, unless an agent answers */
 static sigset_t inherited_mask;
 static struct {
 	pid_t child; /* until it is reaped */
@@ -55,6 +61,14 @@ static _Noreturn void fail(const char *what)
 {
 	cw_log("%s: %s. The job does not run.", what, strerror(errno));
 	exit(EXIT_ABORTED);
+}
+
+static double now(void)
+{
+	struct timespec time;
+
+	clock_gettime(CLOCK_MONOTONIC, &time);
+	return (double)time.tv_sec + (double)time.tv_nsec / 1e9;
 }
 
 static int asks_to_end(int number)
@@ -107,8 +121,10 @@ static char *await(int agent, int milliseconds)
 		int number = next_signal();
 		if (is_notice(number) && job.status != NO_STATUS)
 			continue; /* only the agent knows whether a take has just saved the job */
-		if (is_notice(number))
+		if (is_notice(number)) {
 			early_notice = number;
+			early_notice_came = now();
+		}
 		if (asks_to_end(number))
 			exit(job.status == NO_STATUS ? 128 + number : exit_code());
 	}
@@ -148,15 +164,18 @@ static int fork_held(void)
 /* Obey the agent until there is a job, or it hangs up. Returns whether the command was started. */
 static int follow_agent(int agent)
 {
-	int gate = -1, code;
+	int gate = -1, code, served = 0;
 
 	for (char *word; (word = await(agent, FOR_EVER));) {
 		if (sscanf(word, "refused %d", &code) == 1)
 			exit(code);
 		if (!strncmp(word, "restored ", 9)) {
 			cw_log("%s", word + 9);
+			restored = 1;
 			return 0;
 		}
+		if (!strcmp(word, "expect"))
+			expecting = served = 1;
 		if (!strncmp(word, "env ", 4))
 			putenv(strdup(word + 4));
 		if (!strcmp(word, "fork")) {
@@ -166,6 +185,8 @@ static int follow_agent(int agent)
 		if (!strcmp(word, "go") && write(gate, "", 1) == 1)
 			return !close(gate);
 	}
+	if (served) /* a spare waits for months: --wait counts from when its agent has gone */
+		give_up = now() + options.wait;
 	errno = ECONNRESET;
 	if (gate >= 0)
 		fail("the agent went away during the start");
@@ -195,22 +216,15 @@ static int try_to_begin(void)
 	return started || job.tether >= 0;
 }
 
-static double now(void)
-{
-	struct timespec time;
-
-	clock_gettime(CLOCK_MONOTONIC, &time);
-	return (double)time.tv_sec + (double)time.tv_nsec / 1e9;
-}
-
 static void begin(void)
 {
-	double deadline = now() + options.wait;
-
+	give_up = now() + options.wait;
+	job.status = NO_STATUS;
+	expecting = restored = early_notice = 0;
 	for (int told = 0; !try_to_begin(); await(-1, RETRY_MS)) {
 		if (!told++)
 			cw_log("waiting for the agent at %s: %s", options.socket, strerror(errno));
-		if (now() > deadline) {
+		if (now() > give_up) {
 			cw_log("no agent answers. The job was not started, because it may have a snapshot.\n"
 			       "Fix: run `cw-snapshot agent --standby-dir DIR` on the node, and mount all of DIR.");
 			exit(EXIT_ABORTED);
@@ -312,21 +326,27 @@ static void supervise(void)
 
 /* The agent knows whether the job was saved. It answers once no take needs this container any more.
  *
- * A take ends a job with SIGKILL, so only then is an agent that is away or full worth waiting for. To hang up
- * without a word means "not saved", but an agent that dies does that too: it counts the second time.
+ * A take or a migration ends a job with SIGKILL, so only then is an agent that is away or full worth waiting for.
+ * To hang up without a word means "not saved", but an agent that dies does that too: it counts the second time.
+ *
+ * Returns the status to exit with, which is `code` unless the agent knows better; or AGAIN, to wait for a job anew.
  */
-static int report_end(void)
+static int report_end(int code)
 {
-	int code = exit_code(), killed = WIFSIGNALED(job.status) && WTERMSIG(job.status) == SIGKILL;
-	double deadline = now() + RESTART_SECONDS;
+	int killed = WIFSIGNALED(job.status) && WTERMSIG(job.status) == SIGKILL, in_doubt = expecting && !restored;
+	double deadline = now() + (in_doubt ? options.wait : RESTART_SECONDS);
 
 	for (int silent = 0, told = 0;; await(-1, RETRY_MS)) {
 		int agent = cw_send_request(&options, "ended", job.status), heard = 0, answered = 0;
 
 		if (agent < 0 && killed && !told++)
 			cw_log("waiting for the agent at %s, which knows whether the job was saved", options.socket);
-		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1)
+		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1) {
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
+			if (!strcmp(word, "again") || (!strcmp(word, "none") && in_doubt))
+				code = AGAIN;
+			answered |= code == AGAIN || !strcmp(word, "none");
+		}
 		if (agent >= 0)
 			close(agent);
 		silent = agent >= 0 && !heard ? silent + 1 : 0;
@@ -335,9 +355,28 @@ static int report_end(void)
 	}
 }
 
+/* Wait for a job and tend it. Returns as report_end does. */
+static int serve(void)
+{
+	begin();
+	/* A notice that a spare got long ago was not meant for the tree that has come since. */
+	if (early_notice && (!expecting || now() < early_notice_came + options.grace))
+		kill(getpid(), early_notice);
+	supervise();
+	if (job.status != NO_STATUS)
+		return report_end(exit_code());
+	job.status = SIGKILL;
+	int code = restored || expecting ? report_end(EXIT_ABORTED) : EXIT_ABORTED;
+	if (code == EXIT_ABORTED)
+		cw_log("the restore was cut off, or its cw-init was killed. The job does not run.\n"
+		       "Fix: start the container again; `cw-snapshot status` on the node shows the restore.");
+	return code;
+}
+
 int main(int argc, char **argv)
 {
 	sigset_t set;
+	int code;
 
 	cw_read_options(&options, argc, argv);
 	signal(SIGCHLD, SIG_DFL);
@@ -353,13 +392,7 @@ int main(int argc, char **argv)
 	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
 		cw_log("warning: a job that holds this terminal can't be saved.\n"
 		       "Fix: start the container without one (-t, --pty, `tty: true`).");
-	begin();
-	if (early_notice)
-		kill(getpid(), early_notice);
-	supervise();
-	if (job.status != NO_STATUS)
-		return report_end();
-	cw_log("the restore was cut off, or its cw-init was killed. The job does not run.\n"
-	       "Fix: start the container again; `cw-snapshot status` on the node shows the restore.");
-	return EXIT_ABORTED;
+	while ((code = serve()) == AGAIN)
+		notice.open = 0;
+	return code;
 }

@@ -72,6 +72,10 @@ OUTCOME_RETRY = 0.2 * _SECOND
 """How often a node with a paused tree asks whether its migration was committed or aborted."""
 DISCARD = 120 * _SECOND
 """Time for the kernel to free the memory of a migration's source tree."""
+SPARE_POLL = _SECOND
+"""How often a spare, which may wait for months, looks whether it has got a tree. The tree does not wait for
+that.
+"""
 STANDBY = 10 * _SECOND
 """How long the agent waits for a container's cw-standby to send or accept one message."""
 POLL = _SECOND / 20

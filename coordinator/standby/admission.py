@@ -83,8 +83,9 @@ def admit(caller: StandbyClient) -> None:
         raise NameNotYoursError(
             prefix=f"{id_prefixes(caller.container.uid)[0]}.", option="--job-id", name=job
         )
-    if not caller.alone and not (caller.node and caller.settings.cluster):
-        raise StandaloneAgentError(trees=caller.request.trees)
+    containers = max(caller.request.trees, caller.request.tree + 1)
+    if containers > 1 and not (caller.node and caller.settings.cluster):
+        raise StandaloneAgentError(trees=containers)
     if found := hard_refusals(caller.peer.pid):
         raise ContainerUnprotectableError(evidence=list(map(str, found)))
     start_findings.to_record(

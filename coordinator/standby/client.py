@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -13,10 +14,18 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
-from cw_snapshot.coordinator.records.jobs.local import JobView, check_name, tree_store
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, process_key
-from cw_snapshot.coordinator.records.jobs.start_findings import to_record
+from cw_snapshot.coordinator.records.jobs.local import (
+    JobNotFoundError,
+    JobStore,
+    JobView,
+    check_name,
+    tree_store,
+    tree_stores,
+)
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
+from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
 from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.settings import Settings, with_container_strictness
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
@@ -55,6 +64,8 @@ class StandbyClient:
         )
         self.records, self.standbys = JobRecords.of(settings), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
+        self.tree = request.tree
+        """The number of this standby's tree. A spare's changes when :meth:`own_tree` finds one."""
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
         """The folder of job records that holds the record of this standby's tree: that of single-node jobs
         or, if the job has several containers, that of the trees with this tree's number.
@@ -64,15 +75,19 @@ class StandbyClient:
         """Write to the container's log."""
         send(self.connection, f"note {text}")
 
+    def warn(self, findings: Sequence[dict[str, Any]]) -> None:
+        """Write the findings of a job's start to the container's log."""
+        for line in warnings(self.job, findings):
+            self.log(line)
+
     @cached_property
     def standby(self) -> Standby:
         request, peer = self.request, self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
-        return Standby(
-            self.job, request.tree, request.trees, self.node, target, self.findings, connects_early=True
-        )
+        place = (self.job, request.tree, request.trees, self.node)
+        return Standby(*place, target, self.findings, connects_early=True, deciding=False)
 
     @cached_property
     def findings(self) -> list[dict[str, Any]]:
@@ -86,12 +101,46 @@ class StandbyClient:
 
     def own_tree(self) -> JobView | None:
         """Return the tree that this standby process started, or that the agent restored for it; None if it
-        has none.
+        has none. One that a migration brings counts only once that is committed.
         """
-        view = self.store.find(self.job) if self.store.knows(self.job) else None
-        ours = view and (view.record.standby, view.record.boot) == (self.key, procfs.boot_id())
-        return view if ours else None
+        for tree, store, view in self._records():
+            # Read again: an abort removes the record, and then the mark.
+            now = None if is_arriving(view.record) else self._own_record(store)
+            if now and now.record == view.record:
+                self.tree, self.store = tree, store
+                return now
+        return None
+
+    def tree_is_arriving(self) -> bool:
+        """Return whether a migration that is not committed has rebuilt a tree in this standby's container."""
+        return any(is_arriving(view.record) and view.runs for _, _, view in self._records())
 
     def is_busy(self) -> bool:
-        """Return whether a take or restore is working on this standby's tree."""
-        return lock_is_held(self.store.lock_path(self.job)) is True
+        """Return whether a take, restore or migration is working on this standby's tree, or on one that it
+        may get.
+        """
+        return any(
+            lock_is_held(store.lock_path(self.job)) is True
+            or (store.folder(self.job) / PREPARED_FILE).exists()
+            for _, store in self._places()
+        )
+
+    def _places(self) -> list[tuple[int, JobStore]]:
+        """Return the trees that this standby may have, each with a folder that may hold its record."""
+        state_dir = self.settings.state_dir
+        if self.alone:
+            return [(0, self.records), (0, tree_store(state_dir, 0))]
+        if self.tree < self.request.trees:
+            return [(self.tree, self.store)]
+        return [(tree, store) for tree, store in tree_stores(state_dir).items() if tree < self.request.trees]
+
+    def _records(self) -> list[tuple[int, JobStore, JobView]]:
+        found = [(tree, store, view) for tree, store in self._places() if (view := self._own_record(store))]
+        return sorted(found, key=lambda one: one[2].record.incarnation, reverse=True)
+
+    def _own_record(self, store: JobStore) -> JobView | None:
+        with suppress(JobNotFoundError):
+            view = store.find(self.job)
+            if (view.record.standby, view.record.boot) == (self.key, procfs.boot_id()):
+                return view
+        return None

@@ -2,7 +2,7 @@
 let it start from the beginning.
 
 If the job has several containers, the standby of tree 0 decides which. Each other standby waits until its
-tree is restored or it is told to start.
+tree is restored or it is told to start. Meanwhile a migration may bring any of them its tree.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import select
 import signal
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from typing import Any
+from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.coordinator.open_repository import open_repository
@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
 from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, NotResumedError, ResumeResult, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
+from cw_snapshot.coordinator.standby.arrival import Arrival
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
@@ -62,6 +63,17 @@ class ContainerTaintedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class SpareCannotStartError(CwError):
+    """Job {job} has lost a container and has no snapshot. A spare can't start a rank from the beginning: its
+    command and variables are not that rank's.
+
+    Fix: start all the job's containers again.
+    """
+
+    code = "spare-cannot-start"
+    exit_code = ExitCode.REFUSED
+
+
 def handle_begin(caller: StandbyClient) -> None:
     """Restore or start the standby's job, and return once it runs.
 
@@ -70,7 +82,10 @@ def handle_begin(caller: StandbyClient) -> None:
     deadline = time.monotonic() + caller.request.wait.total_seconds()
     threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
     _admit_patiently(caller, deadline)
-    (_wait_for_decision if caller.request.tree else _coordinate)(caller, deadline)
+    caller.standbys.pop_answer(caller.key)  # left for an attendant that died
+    wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
+    with caller.standbys.announced(caller.standby):
+        wait(caller, Arrival(caller), deadline)
 
 
 def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
@@ -95,62 +110,131 @@ def _interrupt_on_hangup(caller: StandbyClient) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _wait_for_decision(caller: StandbyClient, deadline: float) -> None:
+def _wait_for_decision(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
     caller.log(f"waiting for the other containers of {caller.job}")
-    caller.standbys.pop_answer(caller.key)  # left for an attendant that died
-    with caller.standbys.announced(caller.standby):
-        while (answer := caller.standbys.pop_answer(caller.key)) is None:
-            if view := caller.own_tree():
-                _warn(caller, view.record.start_findings)
-                send(caller.connection, f"restored {caller.job} goes on from {view.record.restored_from}")
+    while (answer := caller.standbys.pop_answer(caller.key)) is None:
+        late = time.monotonic() > deadline and not caller.is_busy()
+        if arrival.wait(deadlines.POLL.total_seconds()):
+            return
+        if late:
+            why = ["container 0 has not decided within --wait; see its log"]
+            raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
+    if "error" in answer:
+        raise RemoteError(answer["error"], "container 0")
+    _start(caller, answer["why"], answer["incarnation"], early=answer.get("connects_early", False))
+
+
+def _coordinate(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
+    attempts, begun, pause = _Attempts(caller), time.monotonic(), 0.0
+    while not arrival.wait(pause):
+        if "error" in (answer := caller.standbys.pop_answer(caller.key) or {}):
+            raise RemoteError(answer["error"], caller.node)
+        if attempts.succeeds(last=lambda: time.monotonic() > deadline and not arrival.is_under_way()):
+            return
+        pause = _pause(begun)
+
+
+def _wait_as_spare(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
+    """Wait for any tree while the job lives. If the job's other containers wait for a restore, and that of
+    tree 0 is lost, take its place.
+    """
+    from cw_snapshot.coordinator.standby.spare import JobSight, SpareWatch  # gRPC is slow to import
+
+    caller.log(f"waiting as a spare for any of the {caller.request.trees} containers of {caller.job}")
+    arrival.expect()
+    watch, attempts, pause = SpareWatch(caller, deadline), _Attempts(caller), 0.0
+    while not arrival.wait(pause, deadlines.SPARE_POLL):
+        sight = watch.look()
+        if sight is JobSight.LACKS_FIRST:
+            if attempts.succeeds(last=lambda: False):
                 return
-            if time.monotonic() > deadline and not caller.is_busy():
-                why = ["container 0 has not decided within --wait; see its log"]
-                raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
-            time.sleep(deadlines.POLL.total_seconds())
-        if "error" in answer:
-            raise RemoteError(answer["error"], "container 0")
-        _start(caller, answer["why"], answer["incarnation"], early=answer.get("connects_early", False))
+        elif sight is JobSight.ENDED and not arrival.is_under_way():
+            caller.log(f"{caller.job} has ended, and has not needed this spare")
+            send(caller.connection, "refused 0")
+            return
+        elif sight is JobSight.RUNS:
+            attempts = _Attempts(caller)
+        pause = _pause(watch.since)
 
 
-def _coordinate(caller: StandbyClient, deadline: float) -> None:
-    last_logged, begun = "", time.monotonic()
-    silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
-    while True:
-        standbys: list[Standby] = []
+def _pause(since: float) -> float:
+    # At random, so that two rivals don't step back for each other for ever.
+    return deadlines.container_poll_seconds(time.monotonic() - since) * random.uniform(0.5, 1.5)  # noqa: S311
+
+
+class _Attempts:
+    """The attempts of tree 0's standby, or of a spare in its place, to start or restore the job."""
+
+    def __init__(self, caller: StandbyClient) -> None:
+        self._caller, self._logged = caller, ""
+        self._silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
+        self._down_since: float | None = None
+        """Since when no node has run the job, on the monotonic clock."""
+
+    def succeeds(self, last: Callable[[], bool]) -> bool:
+        """Try once, and return whether the job runs in this standby's container now.
+
+        :param last: says whether to give up at an error that may pass.
+        """
+        caller, standbys, spares = self._caller, list[Standby](), list[Standby]()
         try:
-            with caller.standbys.announced(caller.standby):
-                standbys, silent = _gather(caller, silence)
-                return _resume_or_start(caller, standbys, silent)
+            with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
+                standbys, spares, silent = self._gather(first)
+                _resume_or_start(caller, standbys, spares, silent)
+                return True
         except CwError as error:
-            passes = error.code in RETRY_LATER or isinstance(error, _MAY_PASS)
-            if not passes or time.monotonic() > deadline:
+            if error.code in ("job-runs", "cluster-job-runs"):
+                self._down_since = None
+            if not (error.code in RETRY_LATER or isinstance(error, _MAY_PASS)) or last():
                 with suppress(CwError):
-                    _send_decision(caller, standbys, error=error_document(error))
+                    _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
             nodes = error.evidence if error.code in ("nodes-may-run-job", "pod-node-silent") else []
-            if last_logged != (last_logged := " ".join(["waiting:", error.message, *nodes])):
-                caller.log(last_logged)
-        # At random, so that two rivals don't step back for each other for ever.
-        time.sleep(deadlines.container_poll_seconds(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
+            if (line := " ".join(["waiting:", error.message, *nodes])) != self._logged:
+                caller.log(line)
+            self._logged = line
+            return False
+
+    def _gather(self, first: Standby) -> tuple[list[Standby], list[Standby], list[str]]:
+        """Return the waiting standby of each of the job's trees, from all nodes, the other spares, and the
+        unreachable nodes that count as dead. For pods, record the standbys' nodes as the job's hosts.
+        """
+        caller = self._caller
+        waiting, silent = caller.standbys.waiting(caller.job), list[str]()
+        caller.records.refuse_if_running(caller.job)
+        in_pod = caller.container.namespace and caller.node
+        hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
+        self._down_since = self._down_since or time.monotonic()
+        if caller.settings.cluster is not None:
+            from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
+
+            others, silent = peers.find_remote_standbys(caller, self._silence, hosts)
+            waiting += others
+        lost = self._lost(silent)
+        if caller.request.spare and 0 not in lost:
+            why = ["rank 0 has no containers"]
+            raise ContainersIncompleteError(job=caller.job, trees=first.trees, evidence=why)
+        standbys = gather(first, waiting, lost)
+        if _uses_spare(caller, standbys) and not hosts:
+            peers.require_off(caller, silent)
+        if hosts:
+            hosts.replace([one.node for one in standbys], f"{caller.node}/{caller.key}")
+        ours = (one for one in waiting if one.spare and one.target.owner == first.target.owner)
+        return standbys, [one for one in ours if one not in standbys], silent
+
+    def _lost(self, dead: Collection[str]) -> Collection[int]:
+        """Return the trees that a spare may take: those of dead nodes, and after a while any, since a
+        container on a living node may be about to ask again.
+        """
+        caller = self._caller
+        if self._down_since and time.monotonic() - self._down_since >= self._silence.patience:
+            return range(caller.request.trees)
+        known = caller.records.cluster.find(caller.job) if dead else None
+        return {tree for tree, node in enumerate(known.nodes if known else ()) if node in dead}
 
 
-def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
-    """Return the waiting standby of each of the job's trees, from all nodes, and the unreachable nodes that
-    count as dead. For pods, record the standbys' nodes as the job's hosts.
-    """
-    waiting, silent = caller.standbys.waiting(caller.job), list[str]()
-    caller.records.refuse_if_running(caller.job)
-    hosts = PodHosts.read(caller.settings, caller.job) if caller.container.namespace and caller.node else None
-    if caller.settings.cluster is not None:
-        from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
-
-        others, silent = peers.find_remote_standbys(caller, silence, hosts)
-        waiting += others
-    standbys = gather(caller.standby, waiting)
-    if hosts:
-        hosts.replace([one.node for one in standbys], f"{caller.node}/{caller.key}")
-    return standbys, silent
+def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
+    return caller.request.spare or any(one.spare for one in standbys)
 
 
 def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:
@@ -181,7 +265,9 @@ def _resume(
     return done
 
 
-def _resume_or_start(caller: StandbyClient, standbys: Sequence[Standby], silent: Sequence[str]) -> None:
+def _resume_or_start(
+    caller: StandbyClient, standbys: Sequence[Standby], spares: Sequence[Standby], silent: Sequence[str]
+) -> None:
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
@@ -195,9 +281,13 @@ def _resume_or_start(caller: StandbyClient, standbys: Sequence[Standby], silent:
         report = restore(request, site, repository, NoProgress())
         for line in report.notes:
             caller.log(f"note: {line}")
-        _warn(caller, report.start_findings)
+        caller.warn(report.start_findings)
 
     done = _resume(caller, silent, bring_back)
+    if not done.snapshot and not done.failed and _uses_spare(caller, standbys):
+        raise SpareCannotStartError(job=job, evidence=[done.why])
+    with suppress(CwError):  # a job may end before its spares have seen it run
+        _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
     if done.snapshot:
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
@@ -256,14 +346,9 @@ def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
                 start_findings=caller.findings,
             )
         )
-    _warn(caller, caller.findings)
+    caller.warn(caller.findings)
     caller.log(f"{job} starts from the beginning: {why}")
     send(caller.connection, "go")
-
-
-def _warn(caller: StandbyClient, findings: Sequence[dict[str, Any]]) -> None:
-    for line in start_findings.warnings(caller.job, findings):
-        caller.log(line)
 
 
 def _variables(caller: StandbyClient, *, early: bool) -> dict[str, str]:

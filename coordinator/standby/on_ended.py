@@ -17,9 +17,16 @@ from cw_snapshot.errors import CwError, ExitCode
 
 def handle_ended(caller: StandbyClient) -> None:
     """Record the exit status of a standby's job, and tell the standby whether the job ended because a take
-    saved and stopped it.
+    saved and stopped it, or because it has migrated.
     """
-    if (view := caller.own_tree()) is None:
+    view = caller.own_tree()
+    if (node := caller.standbys.moved_to(caller.key)) is not None:
+        _wait_until_unused(caller)
+        caller.log(f"{caller.job} has moved to {node or 'another node'}, and goes on there")
+        send(caller.connection, "exit 0")
+        return
+    if view is None:  # if the standby has expected a migration, that was aborted, and it waits again
+        send(caller.connection, "none")
         return
     status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
@@ -30,13 +37,17 @@ def handle_ended(caller: StandbyClient) -> None:
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
     else:
-        # A take may still be reading shadows, which would die with the container.
-        while caller.is_busy():
-            time.sleep(deadlines.POLL.total_seconds())
-    if caller.container.namespace and caller.request.tree == 0 and caller.settings.cluster:
+        _wait_until_unused(caller)
+    if caller.container.namespace and caller.tree == 0 and caller.settings.cluster:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
         with suppress(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
+
+
+def _wait_until_unused(caller: StandbyClient) -> None:
+    """Keep the container while a take reads its shadows, or a migration cleans up in its network."""
+    while caller.is_busy():
+        time.sleep(deadlines.POLL.total_seconds())
 
 
 def _release_hosts(caller: StandbyClient) -> None:

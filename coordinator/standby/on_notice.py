@@ -29,7 +29,8 @@ def handle_notice(caller: StandbyClient) -> None:
     """
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
-        if caller.request.tree == 0:
+        caller.own_tree()  # a spare learns its tree's number
+        if caller.tree == 0:
             PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
             _wait_for_coordinator(caller, left)

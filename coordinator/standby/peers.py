@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from cw_snapshot.coordinator.cluster.jobs import (
     describe_nodes_patiently,
     vacant_nodes,
 )
+from cw_snapshot.coordinator.cluster.standbys import standbys_in
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -61,8 +61,19 @@ def find_remote_standbys(
     hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
     if doubts := silence.reasons_to_wait(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
-    announced = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]
-    return [Standby.from_json(json.loads(one)) for one in announced], silent
+    return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
+
+
+def require_off(caller: StandbyClient, silent: Sequence[str]) -> None:
+    """Check, before a spare gets a tree, that the job's silent nodes are known to be off. A spare has waited
+    all along: unlike a new container, it does not show that a scheduler has given those nodes up.
+
+    :raises NodesMayRunJobError: one is not.
+    """
+    hosts = _hosts(caller) | set(caller.standbys.hosts(caller.key)) if silent else set()
+    if doubted := _not_off(caller, [node for node in silent if node in hosts]):
+        why = [f"{node}: a spare takes its place only once it is marked as fenced" for node in doubted]
+        raise NodesMayRunJobError(job=caller.job, evidence=why)
 
 
 def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:

@@ -1,15 +1,15 @@
 """Decides whether all containers of a job have a waiting standby, so that the job can be started or restored.
 Pure.
 
-Invariant: if two standbys both ask to run the job's tree 0, at most one proceeds. Each registers itself
-before it lists the others, so at least one sees the other, and a standby that sees a rival withdraws and
-tries again later.
+Invariant: if two standbys both ask to run the job's tree 0, at most one proceeds. Each announces that it is
+deciding before it lists the others, so at least one sees the other, and a standby that sees a rival withdraws
+and tries again later.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
@@ -28,19 +28,27 @@ class ContainersIncompleteError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def gather(first: Standby, waiting: Iterable[Standby]) -> list[Standby]:
+def gather(first: Standby, waiting: Iterable[Standby], lost: Collection[int] = ()) -> list[Standby]:
     """Return one standby for each tree, in order. Standbys of other owners are ignored.
 
     :param waiting: all announced standbys, including `first`, which is that of tree 0.
+    :param lost: the trees that go to a spare if they have no standby of their own.
     :raises ContainersIncompleteError: a tree has no standby or several, or --nnodes differs.
     """
-    found, wrong = defaultdict[int, list[Standby]](list), []
-    for one in waiting:
-        if one.target.owner == first.target.owner:
+    found, wrong, spares = defaultdict[int, list[Standby]](list), [], []
+    for one in sorted(waiting, key=lambda one: one.tree, reverse=True):
+        if one.target.owner != first.target.owner or (one.tree == 0 and not one.deciding):
+            continue
+        if one.trees != first.trees:
+            wrong.append(f"rank {one.tree} has --nnodes {one.trees}")
+        if not one.spare:
             found[one.tree].append(one)
-            if one.trees != first.trees:
-                wrong.append(f"rank {one.tree} has --nnodes {one.trees}")
+        elif one.has_seen_job:
+            spares.append(one)
     trees = range(first.trees)
+    for tree in trees:
+        if not found[tree] and tree in lost and spares:
+            found[tree].append(spares.pop())
     wrong += [f"rank {t} has {len(found[t]) or 'no'} containers" for t in trees if len(found[t]) != 1]
     if wrong:
         raise ContainersIncompleteError(job=first.job, trees=first.trees, evidence=wrong[:_SHOWN])

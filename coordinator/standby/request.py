@@ -37,6 +37,7 @@ class StandbyRequest:
     """
     job: str
     tree: int
+    """The standby's --node-rank. From `trees` on, it is a spare for any tree."""
     trees: int
     labels: dict[str, str]
     files: FilePolicy
@@ -46,6 +47,10 @@ class StandbyRequest:
     folder: Path
     """The folder in which the container sees cw-standby."""
     command: list[str]
+
+    @property
+    def spare(self) -> bool:
+        return self.tree >= self.trees
 
 
 def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
@@ -70,7 +75,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         kind=head[1],
         number=int(head[2]),
         job=check_name("job id", given.get("job-id", "")),
-        tree=_number("--node-rank", given.get("node-rank", rank), 0, trees - 1),
+        tree=_number("--node-rank", given.get("node-rank", rank), 0, 2 * _MAX_TREES - 1),
         trees=trees,
         labels=labels,
         files=FilePolicy(files),

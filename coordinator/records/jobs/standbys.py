@@ -5,13 +5,13 @@ docs/internals/standby.md.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_name
+from cw_snapshot.coordinator.records.jobs.local import ARRIVING, JobRecord, check_name
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.state import make_private_dir, read_json, write_json
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -21,6 +21,7 @@ SAVED = "saved"
 """The name of the marker file that says that `take --stop` has ended a container's job. It lies beside the
 file with the job's exit status.
 """
+_ARRIVED = "arrived"
 
 
 def process_key(pid: int, starttime: int) -> str:
@@ -43,6 +44,28 @@ def mark_saved(record: JobRecord) -> None:
     if record.standby:
         with suppress(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
+
+
+def mark_arriving(folder: Path) -> None:
+    """Note, in an incarnation's folder, that a migration is rebuilding the tree and may yet be aborted. Call
+    it before the tree's record is saved. Until :func:`mark_arrived`, the standby goes on waiting.
+    """
+    (folder / ARRIVING).touch()
+
+
+def mark_arrived(record: JobRecord) -> None:
+    """Note that the migration that has brought this tree is committed. May be repeated."""
+    with suppress(FileNotFoundError):
+        Path(record.status).with_name(ARRIVING).rename(Path(record.status).with_name(_ARRIVED))
+
+
+def has_migrated(record: JobRecord) -> bool:
+    """Return whether a migration has brought this tree into its container."""
+    return Path(record.status).with_name(_ARRIVED).exists()
+
+
+def is_arriving(record: JobRecord) -> bool:
+    return Path(record.status).with_name(ARRIVING).exists()
 
 
 def container_log(folder: Path) -> Path:
@@ -79,7 +102,9 @@ class TargetContainer:
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """A container's cw-standby that waits to run one tree of a job: number `tree`, out of `trees` in all."""
+    """A container's cw-standby that waits to run one tree of a job: number `tree`, out of `trees` in all.
+    With a number beyond those it is a spare, for any tree.
+    """
 
     job: str
     tree: int
@@ -93,6 +118,16 @@ class Standby:
     connect ranks at start-up instead of at first use. Ranks that differ in this variable hang, so it is set
     only if all of the job's agents can set it.
     """
+    deciding: bool = True
+    """For a standby of tree 0: whether it is trying to start or restore the job right now. Older agents
+    announce it only then.
+    """
+    has_seen_job: bool = False
+    """For a spare: whether the job has run while it waited, so that a missing tree is lost and not late."""
+
+    @property
+    def spare(self) -> bool:
+        return self.tree >= self.trees
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Standby:
@@ -107,6 +142,8 @@ class Standby:
             TargetContainer(**target),
             findings,
             early,
+            document.get("deciding", True),
+            document.get("has_seen_job", False),
         )
 
 
@@ -135,13 +172,23 @@ class StandbyRegistry:
 
     @contextmanager
     def announced(self, standby: Standby) -> Iterator[None]:
-        """List a standby as waiting within this context, so that the job's other standbys can find it."""
+        """List a standby as waiting within this context, so that the job's other standbys and migrations can
+        find it. Inside another such context, it replaces that announcement for the time.
+        """
         path = self._path(os.getpid(), "json")
-        write_json(path, asdict(standby), durable=False)
+        outer = read_json(path)
+        self.announce(standby)
         try:
             yield
         finally:
-            path.unlink()
+            if outer is None:
+                path.unlink()
+            else:
+                write_json(path, outer, durable=False)
+
+    def announce(self, standby: Standby) -> None:
+        """Change what :meth:`announced` lists for this process."""
+        write_json(self._path(os.getpid(), "json"), asdict(standby), durable=False)
 
     def waiting(self, job: str) -> list[Standby]:
         found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
@@ -159,6 +206,25 @@ class StandbyRegistry:
         if answer is not None:
             path.unlink()
         return answer
+
+    def mark_moved(self, key: str, node: str) -> None:
+        """Note that a standby's tree has migrated to `node`, before the copy here is killed. The standby then
+        exits with 0. The note outlasts the tree's record, which a move back to this node replaces.
+        """
+        if key:
+            with suppress(OSError):  # a full disk only costs the exit status
+                write_json(self._folder / f"{check_name('standby', key)}.moved", node, durable=False)
+
+    def moved_to(self, key: str) -> str | None:
+        node: str | None = read_json(self._folder / f"{key}.moved")
+        return node
+
+    def remember_hosts(self, key: str, nodes: Sequence[str]) -> None:
+        """Keep, for a spare, the nodes on which it has last seen its job. They outlast the agent."""
+        write_json(self._folder / f"{key}.hosts", list(nodes), durable=False)
+
+    def hosts(self, key: str) -> list[str]:
+        return read_json(self._folder / f"{key}.hosts") or []
 
     def _path(self, pid: int, kind: str) -> Path:
         return self._folder / f"{process_key(pid, procfs.read_stat(pid).starttime)}.{kind}"

@@ -50,7 +50,7 @@ def test_nothing_starts_without_an_agents_word(words, status, told):
 
 
 @pytest.mark.parametrize(
-    "field", ["job-id=../a", "nnodes=2", "node-rank=1", "label=kubernetes.pod=x", "files=redirect"]
+    "field", ["job-id=../a", "nnodes=2", "node-rank=-1", "label=kubernetes.pod=x", "files=redirect"]
 )
 def test_refused_values(field):
     with pytest.raises(CwError):
@@ -70,5 +70,5 @@ def test_refused_values(field):
 def test_any_request_is_valid_or_refused(fields):
     with suppress(CwError):
         request = parse(b"\0".join([b"1 begin 4", b"job-id=a", *map(b"=".join, fields.items())]), {})
-        assert 0 <= request.tree < request.trees
+        assert request.tree >= 0 and request.trees > 0
         assert "/" not in request.job

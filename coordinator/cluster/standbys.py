@@ -1,0 +1,29 @@
+"""Find the containers into which a migration can move a job's trees."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.errors import CwError
+
+
+def standbys_in(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[Standby]:
+    """Return the waiting standbys that nodes have named in their answers to `Describe`."""
+    facts = (answer for answer in answers.values() if not isinstance(answer, CwError))
+    return [Standby.from_json(json.loads(one)) for answer in facts for one in answer.standbys]
+
+
+def waiting_standbys(job: str, cluster: Cluster, nodes: Iterable[str] | None = None) -> list[Standby]:
+    """Return a job's waiting standbys on `nodes`, or on all. A node that does not answer has none."""
+    return standbys_in(describe_nodes_patiently(job, cluster if nodes is None else cluster.only(nodes))[0])
+
+
+def destinations_for(standbys: Iterable[Standby], tree: int, owner: str) -> list[Standby]:
+    """Return the standbys that may receive a tree of `owner`'s job: first those of its rank, then spares."""
+    fitting = (one for one in standbys if one.target.owner == owner and (one.spare or one.tree == tree))
+    return sorted(fitting, key=lambda one: (one.tree, one.node))

@@ -1,0 +1,57 @@
+"""How a waiting standby learns that another process has restored or migrated a tree into its container."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs import standbys
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
+from cw_snapshot.errors import CwError
+
+
+class Arrival:
+    """Watches this node's records for a tree in a waiting standby's container."""
+
+    def __init__(self, caller: StandbyClient) -> None:
+        self._caller, self._expected = caller, False
+
+    def expect(self) -> None:
+        """Tell the standby that a migration may bring it a tree. Should the agent die then, the standby does
+        not take the end of a discarded copy for the end of its job.
+        """
+        if not self._expected:
+            send(self._caller.connection, "expect")
+        self._expected = True
+
+    def is_under_way(self) -> bool:
+        """Return whether a tree may be on its way, or has just come. The standby must not give up then."""
+        return self._caller.is_busy() or self._caller.own_tree() is not None
+
+    def wait(self, seconds: float, interval: timedelta = deadlines.POLL) -> bool:
+        """Wait up to `seconds` for a tree. If there is one, tell the standby and return True."""
+        caller, deadline = self._caller, time.monotonic() + seconds
+        while (view := caller.own_tree()) is None:
+            if not self._expected and caller.tree_is_arriving():
+                self.expect()
+            if (left := deadline - time.monotonic()) <= 0:
+                return False
+            time.sleep(min(left, interval.total_seconds()))
+        caller.warn(view.record.start_findings)
+        how = f"goes on from {view.record.restored_from}"
+        if standbys.has_migrated(view.record):
+            how = f"goes on here: tree {caller.tree} has moved into this container"
+            self._join_hosts()
+        send(caller.connection, f"restored {caller.job} {how}")
+        return True
+
+    def _join_hosts(self) -> None:
+        """Enter this node among the hosts of a pod's job. Tree 0's standby removes them at the job's end."""
+        caller = self._caller
+        with suppress(CwError):  # the job's next pod then asks the nodes
+            if caller.container.namespace and (hosts := PodHosts.read(caller.settings, caller.job)):
+                writer = f"{caller.node}/{caller.key}" if caller.tree == 0 else hosts.standby
+                hosts.replace([*hosts.nodes, caller.node], writer)

@@ -1,0 +1,117 @@
+"""How a spare follows its job, to wait as long as that lives and no longer.
+
+While the job runs, the spare asks one of its nodes every few seconds, whatever the job's size. It asks all
+nodes only when that one no longer says yes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from enum import Enum, auto
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, describe_nodes_patiently
+from cw_snapshot.coordinator.cluster.standbys import standbys_in
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
+from cw_snapshot.errors import CwError
+
+
+class JobSight(Enum):
+    """What the nodes say of a spare's job."""
+
+    RUNS = auto()
+    GATHERS = auto()
+    """It is being restored, or its containers wait for that."""
+    LACKS_FIRST = auto()
+    """Its containers wait, but that of tree 0, which would decide, is not among them."""
+    SILENT = auto()
+    """None of the nodes that have last run it answers."""
+    ABSENT = auto()
+    ENDED = auto()
+    """It has run, and been absent for longer than its containers need to ask for a restore."""
+
+
+def sight_of(
+    job: str, owner: str, answers: Mapping[str, wire.NodeFacts | CwError], hosts: Collection[str]
+) -> tuple[JobSight, list[str]]:
+    """Return the state of a job by all nodes' answers, and the nodes that run it.
+
+    :param hosts: the nodes on which the job was last seen; none if it has not been.
+    """
+    awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
+    if running := [node for node, facts in awake.items() if job in facts.running_jobs]:
+        return JobSight.RUNS, running
+    ranks = [one for one in standbys_in(awake) if one.target.owner == owner and not one.spare]
+    if any(facts.restores for facts in awake.values()) or any(one.tree == 0 for one in ranks):
+        return JobSight.GATHERS, []
+    if ranks:
+        return JobSight.LACKS_FIRST if hosts else JobSight.GATHERS, []
+    return JobSight.SILENT if hosts and awake.keys().isdisjoint(hosts) else JobSight.ABSENT, []
+
+
+class SpareWatch:
+    """Follows the job of one spare.
+
+    :param deadline: when to give up a job that has never run, on the monotonic clock.
+    """
+
+    def __init__(self, caller: StandbyClient, deadline: float) -> None:
+        self._caller, self._deadline = caller, deadline
+        self._sight, self._hosts = JobSight.ABSENT, list[str]()
+        self.since = time.monotonic()
+        """Since when the job has been as it was last seen, on the monotonic clock."""
+        self._saw(caller.standbys.hosts(caller.key))
+
+    def look(self) -> JobSight:
+        """Ask the nodes about the job.
+
+        :raises ContainersIncompleteError: it has not begun within --wait.
+        :raises NodesMayRunJobError: its nodes have been silent for as long.
+        :raises RemoteError: tree 0's standby could neither start nor restore it.
+        """
+        caller = self._caller
+        answer = caller.standbys.pop_answer(caller.key) or {}
+        if "error" in answer:
+            raise RemoteError(answer["error"], "container 0")
+        self._saw(answer.get("nodes", []))
+        if (sight := self._ask()) is not self._sight:
+            self._sight, self.since = sight, time.monotonic()
+        lasted = time.monotonic() - self.since
+        if sight is JobSight.SILENT and lasted > caller.request.wait.total_seconds():
+            raise NodesMayRunJobError(job=caller.job, evidence=[f"{n}: no answer" for n in self._hosts[:8]])
+        if sight is not JobSight.ABSENT:
+            return sight
+        if not self._hosts and time.monotonic() > self._deadline:
+            why = ["the job has not begun within --wait, and this container is only a spare"]
+            raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
+        patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
+        return JobSight.ENDED if self._hosts and lasted > patience else sight
+
+    def _ask(self) -> JobSight:
+        job, owner, path = self._caller.job, self._caller.container.owner, self._caller.settings.cluster
+        assert path is not None
+        try:
+            cluster = Cluster.load(path)  # nodes come and go while a spare waits
+        except CwError:  # the file is being replaced, or its store is away
+            return self._sight if self._sight is not JobSight.ABSENT else JobSight.SILENT
+        if self._sight is JobSight.RUNS:
+            one = [node for node in self._hosts if node in cluster.nodes][:1]
+            if sight_of(job, owner, describe_nodes(job, cluster.only(one), one), one)[0] is JobSight.RUNS:
+                return JobSight.RUNS
+        sight, running = sight_of(job, owner, describe_nodes_patiently(job, cluster)[0], self._hosts)
+        self._saw(running)
+        return sight
+
+    def _saw(self, hosts: list[str]) -> None:
+        caller = self._caller
+        if hosts and hosts != self._hosts:
+            self._hosts = hosts
+            caller.standbys.remember_hosts(caller.key, hosts)
+            caller.standbys.announce(replace(caller.standby, has_seen_job=True))
