@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator.jobs.lookup import find_job
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.errors import ExitCode, UsageError
 
 _OUTCOMES = {
@@ -48,10 +51,15 @@ def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: s
 
 
 def nodes_of(context: CommandContext, job: str) -> list[str]:
-    """Return the nodes of a job that can be migrated.
+    """Return the nodes of a job that can be migrated; none if it may be a job of one container, which only
+    its node knows.
 
     :raises CwError: there is no such job, or it does not run on a cluster.
     """
+    store = context.store()
+    may_be_container = not store.knows(job) or store.find(job).record.standby
+    if may_be_container and context.settings.cluster and not store.on_nodes(job):
+        return []
     if (nodes := find_job(job, context.job_environment()).current_nodes()) is None:
         raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
     return nodes
@@ -68,7 +76,11 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
             move = jobs.open_migration(job)
             settled = settle(jobs, move, context.cluster(), assume_dead=assume_dead) if move else None
             now = jobs.find(job)
-        assert now is not None
+        if move and move.alone and settled:
+            went = settled.verdict.value == "went"
+            now = replace(move.job_after, nodes=move.job_after.nodes if went else move.nodes[:1])
+        if now is None:
+            raise JobNotFoundError(job=job)
         for line in refuse_if_waiting(now, settled) if settled else ():
             note(f"note: {line}")
     verdict = settled.verdict.value if settled else None

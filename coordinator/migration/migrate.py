@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.interrupted_migration import current_record, settle
+from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.migration.commit import (
     MigratedRanksLostError,
@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.migration.commit import (
     TwoPhaseCommit,
     refuse_if_waiting,
 )
+from cw_snapshot.coordinator.migration.containers import ContainerMoves, job_to_migrate
 from cw_snapshot.coordinator.migration.plan import (
     TREE_FIELDS,
     MigrationReport,
@@ -33,7 +34,9 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
 from cw_snapshot.coordinator.protocol.messages.migration import (
+    ContainerInput,
     CutInput,
     PreCopyInput,
     RebuildInput,
@@ -101,15 +104,15 @@ def _attempt(
     report = MigrationReport(request.job, retries=attempt.earlier)
     with executor.session("migrate", request.job, None if plan_only else {"options": options}, progress):
         executor.store.cluster.require_store(request.job)
-        job = executor.job(request.job)
+        job, alone = job_to_migrate(request, executor)
         if earlier := executor.store.cluster.open_migration(job.id):
             if not plan_only:
                 settle(executor.store.cluster, earlier, executor.cluster)
-            job = current_record(executor.store.cluster, job, executor.cluster)
+            job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
         request.check(job)
-        moves = dict(zip(request.sources, request.destinations, strict=True))
+        containers = ContainerMoves(request, job, executor, alone=alone) if job.owner else None
         try:
-            _Migration(request, job, moves, executor, report, plan_only=plan_only).run(attempt)
+            _Migration(request, job, containers, executor, report, plan_only=plan_only).run(attempt)
             report.notes += attempt.notes
         finally:
             if executor.op:
@@ -133,7 +136,7 @@ class _Migration:
         self,
         request: MigrationRequest,
         job: ClusterJob,
-        moves: Mapping[str, str],
+        containers: ContainerMoves | None,
         executor: ClusterExecutor,
         report: MigrationReport,
         *,
@@ -142,25 +145,34 @@ class _Migration:
         self._request, self._job, self._executor, self._report = request, job, executor, report
         self._plan_only = plan_only
 
+        self._containers, self._alone = containers, bool(containers and containers.alone)
+        moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
         self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        if containers:
+            self._to = {tree: standby.node for tree, standby in containers.into.items()}
         self._nodes = [*job.nodes, *self._to.values()]
         self._before = participant_names(job.nodes)
         """By tree number: the name of the participant that acts for the tree on the node where it runs before
         the migration.
         """
-        self._after = participant_names([moves.get(node, node) for node in job.nodes])
+        after = participant_names([self._to.get(tree, node) for tree, node in enumerate(job.nodes)])
+        self._after = [after[tree] if tree in self._to else name for tree, name in enumerate(self._before)]
         self._decider = self._to[min(self._to)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
         facts = executor.connect(job.id, self._nodes)
-        if request.gpu:
+        if request.gpu or containers:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
         executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
-        self._rerouting = Rerouting(job, moves, executor.interfaces)
+        self._rerouting = (
+            containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
+        )
         for tree in set(self._rerouting.displaced.values()):
             if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
                 self._rerouting.keep_ports(tree, listeners)
         self._ports_of_others = executor.ports_of_others(
-            job.id, self._rerouting.kept_ports({}), list(moves.values())
+            job.id,
+            self._rerouting.kept_ports({}),
+            [node for node in self._to.values() if node not in job.nodes],
         )
         report.operation = executor.op.id if executor.op else None
         participants = [*self._before, *(self._after[tree] for tree in self._to)]
@@ -231,7 +243,7 @@ class _Migration:
                 deadlines.NETWORK if hurry else deadlines.undo_limit(gpu=gpu)
             )
             self._update_report()
-        job = self._commit.job_after(settled) or self._executor.job(self._job.id)
+        job = self._conclude_record(settled)
         if unrecorded := self._commit.unrecorded:
             fix = f"`cw-snapshot settle {job.id}`, or any other command about the job, will do it"
             self._report.notes.append(f"the outcome is not recorded yet; {fix}. {unrecorded.message}")
@@ -243,11 +255,28 @@ class _Migration:
                 raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
             self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
-            raise failures.migration_error(self._done) from self._done.raised
+            failure = failures.migration_error(self._done)
+            if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
+                state = "stays where it was"
+                raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=[str(failure)])
+            raise failure from self._done.raised
         if self._plan_only:
             self._report.findings += self._too_slow()
         else:
             self._refuse_if_lost(job)
+
+    def _conclude_record(self, settled: SettledMigration | None) -> ClusterJob:
+        """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""
+        went = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
+        if self._containers and not self._plan_only and not (settled and settled.waiting):
+            self._containers.settle_hosts(committed=went)
+        if self._alone:
+            return self._job_after(self._sockets) if went else self._job
+        return self._commit.job_after(settled) or self._executor.job(self._job.id)
+
+    def _job_after(self, sockets: Mapping[int, list[SocketJson]]) -> ClusterJob:
+        after = self._rerouting.job_after(sockets)
+        return self._containers.job_after(after) if self._containers else after
 
     @property
     def _is_committed(self) -> bool:
@@ -279,9 +308,15 @@ class _Migration:
             held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
             if any(held):
                 self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
-            self._transport.attach_inputs(
-                {self._after[t]: PreCopyInput({**plan, "node": self._to[t]}) for t, plan in planned.items()}
-            )
+            parts = {
+                t: self._containers.destination_part(t) if self._containers else ContainerPart()
+                for t in planned
+            }
+            arriving = {
+                t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t]})
+                for t, plan in planned.items()
+            }
+            self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})
         elif phase is (Phase.CUT if self._request.gpu else Phase.OPEN):
             self._update_report()
             if bad := remaining_refusals(self._too_slow(), force=self._request.force):
@@ -289,6 +324,8 @@ class _Migration:
             if self._executor.store.cluster.shared:
                 plans = self._of_sources(migration_messages.PLAN)
                 self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
+            if self._containers:
+                self._containers.add_hosts()
             self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
             self._executor.stage("pause")
             if self._request.gpu:
@@ -308,7 +345,13 @@ class _Migration:
                 name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
                 for name, own in changes.items()
             }
-            self._transport.attach_inputs(inputs)
+            leaving: dict[str, ContainerInput] = {}
+            if self._containers:
+                inputs[self._after[0]]["container"] = self._containers.first_part(
+                    self._job_after(self._sockets)
+                )
+                leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
+            self._transport.attach_inputs({**inputs, **leaving})
         elif phase is Phase.YIELD:
             ignore_signals()  # finishing is now quicker than going back
             self._commit.prepare(self._opened(self._sockets))
@@ -318,8 +361,10 @@ class _Migration:
     def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
         """Return the record of this migration, for migrating trees with these sockets."""
         assert self._report.operation is not None
-        after, nodes = asdict(self._rerouting.job_after(sockets)), list(dict.fromkeys(self._nodes))
-        return OpenMigration(self._report.operation, self._job.id, self._decider, nodes, after)
+        after, nodes = asdict(self._job_after(sockets)), list(dict.fromkeys(self._nodes))
+        return OpenMigration(
+            self._report.operation, self._job.id, self._decider, nodes, after, alone=self._alone
+        )
 
     @property
     def _sockets(self) -> dict[int, list[SocketJson]]:
@@ -387,11 +432,15 @@ class _Migration:
         }
 
     def _refuse_if_lost(self, job: ClusterJob) -> None:
-        lost = [
-            job.nodes[tree]
-            for tree, facts in tree_states(job, self._executor.cluster).items()
-            if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
-        ]
+        lost = (
+            self._containers.lost_nodes(job)
+            if self._containers and self._alone
+            else [
+                job.nodes[tree]
+                for tree, facts in tree_states(job, self._executor.cluster).items()
+                if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
+            ]
+        )
         if lost:
             raise MigratedTreeLostError(
                 job=job.id, state="was migrated", nodes=", ".join(dict.fromkeys(lost))

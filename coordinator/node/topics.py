@@ -8,6 +8,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
+from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
@@ -39,6 +40,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node import cache_topic
 
         return topics.CACHE.answered_by(cache_topic.answer)
+    if topic == CONTAINER:
+        from cw_snapshot.coordinator.node.jobs import container_trees
+
+        return CONTAINER.answered_by(container_trees.answer)
     if topic == topics.GUARD:
         from cw_snapshot.coordinator.node import lease_guard_start
 

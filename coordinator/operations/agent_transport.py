@@ -15,7 +15,12 @@ import grpc
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.messages.migration import CutInput, PreCopyInput, RebuildInput
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    ContainerInput,
+    CutInput,
+    PreCopyInput,
+    RebuildInput,
+)
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
@@ -34,7 +39,7 @@ from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.storage.interfaces import ChunkBroker
 
-PhaseInput = ShadowInput | FetchInput | CutInput | PreCopyInput | RebuildInput
+PhaseInput = ShadowInput | FetchInput | CutInput | PreCopyInput | RebuildInput | ContainerInput
 
 
 class AgentTransport(Transport):

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.migration.containers import job_to_migrate
 from cw_snapshot.coordinator.migration.migrate import migrate
 from cw_snapshot.coordinator.migration.plan import MigrationReport, MigrationRequest
 from cw_snapshot.coordinator.open_repository import open_repository
@@ -23,6 +24,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.schedulers import NoSparesError
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
@@ -69,10 +71,12 @@ def evacuate(
     """
     jobs, notes = site.store.cluster, list[str]()
     jobs.require_store(request.job)
-    job = site.job(request.job)
-    if jobs.open_migration(job.id):
+    job, alone = job_to_migrate(request, site)
+    if not alone and jobs.open_migration(job.id):
         job = current_record(jobs, job, site.cluster)
     request.check(job)
+    if job.owner:
+        return _into_standbys(request, how, site, progress)
     with _destinations(request, how, job, site, notes) as spares:
         try:
             chosen = replace(request, destinations=list(spares.values()))
@@ -89,6 +93,19 @@ def evacuate(
                 saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
                 report = _restart(saving, spares, site, progress)
     report.notes += notes
+    return report
+
+
+def _into_standbys(
+    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
+    """Migrate a job in containers. Its destinations have been scheduled already, so no scheduler is asked,
+    and only new containers could restart it.
+    """
+    report = migrate(request, site, progress, plan_only=how.plan_only)
+    for node in request.sources:
+        if how.drain is not None and not how.plan_only:
+            Membership.of(site.settings).drain(node, how.drain)
     return report
 
 

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, stat_path
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -118,7 +118,7 @@ def check_target(
         *bound_ports.findings(sockets),
         *_check_memory(required),
         *RestoredTuning(required).findings,
-        *_check_files(required),
+        *_check_files(required, root),
         *read_files.compare([FileRecord.from_json(one) for one in required.get("read", ())], root),
         *(_check_gpus(required, root) if "gpu" in required else ()),
     ]
@@ -134,7 +134,10 @@ def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
 
 def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
-    if tight.headroom < (needed := required["bytes"] + 2 * required["image_bytes"]):
+    pages = required["bytes"]
+    if "container" in required:  # its pages are not charged to our cgroup
+        tight, pages = cgroups.machine(), required["charged_bytes"]
+    if tight.headroom < (needed := pages + 2 * required["image_bytes"]):
         what = "the tree does not fit into the destination's memory"
         yield Finding(
             "no-room",
@@ -149,7 +152,7 @@ def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     )
 
 
-def _check_files(required: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_files(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
     for path in required["mapped"]:
         try:
             Path(path).stat()
@@ -164,7 +167,8 @@ def _check_files(required: Mapping[str, Any]) -> Iterator[Finding]:
             )
     for held in required["held"]:
         with suppress(OSError):
-            if not may_be_shared(required["boot"], held["dev"], held["ino"], Path(held["path"]).stat()):
+            here = Path(held["path"]).stat() if root == ROOT else stat_path(held["path"], root)
+            if not may_be_shared(required["boot"], held["dev"], held["ino"], here):
                 continue
             evidence = f"{held['by']} -> {held['path']}"
             if held["locked"]:

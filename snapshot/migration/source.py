@@ -17,17 +17,19 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
-from cw_snapshot.snapshot.migration import dirty_pages, requirements
+from cw_snapshot.snapshot.migration import container_requirements, dirty_pages, requirements
 from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
 from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
@@ -109,7 +111,6 @@ class MigrationSource:
         gpu: bool = False,
     ) -> None:
         self._criu = criu
-        self._pre_copies = pre_copies and not gpu
         self._library_bytes = library_bytes
         self._first = PreCopyDump(
             tree,
@@ -120,6 +121,8 @@ class MigrationSource:
             log_level=log_level,
             library_bytes=library_bytes,
         )
+        # The pages of a pre-copy would not be charged to the new container.
+        self._pre_copies = pre_copies and not gpu and self._first.container is None
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
         self._last = (GpuFinalDump if gpu else FinalDump)(
@@ -174,13 +177,26 @@ class MigrationSource:
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
         """
         root = self._last._root_dir if plan_only or not self._pre_copies else None
+        tree, container = self._tree_now(), self._last.container
         found = requirements.describe_tree(
-            self._tree_now(), self._criu, self._library_bytes, files_below=root
+            tree, self._criu, 0 if container else self._library_bytes, files_below=root
         )
+        if container:
+            found |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
+            found |= self._last.expected_files() | {"mapped": []}  # the others travel with the container
+            found["platform"].pop("container", None)  # the agent's own
+            found["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
         if isinstance(self._last, GpuTreeTake):
             found |= self._last.gpu_requirements()
             found["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
         return found
+
+    def whole_bytes(self, job: TreeSize) -> int:
+        """Return the bytes of private memory, GPU memory and container's files that are sent without a
+        pre-copy. Call it after :meth:`preflight`.
+        """
+        files = sum(int(one["bytes"]) for one in self._last.expected_files().values())
+        return container_requirements.unshared_bytes(job) + files + (self.gpus.gpu_bytes if self.gpus else 0)
 
     def sample_changes(self, window: timedelta) -> int:
         """Estimate how many bytes of memory change within `window`, without stopping the job."""

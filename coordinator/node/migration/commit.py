@@ -9,17 +9,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
+from cw_snapshot.coordinator.node.jobs.container_trees import MIGRATED_RECORD
 from cw_snapshot.coordinator.node.migration import gpu_resume
 from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE, DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, mark_arrived
 from cw_snapshot.coordinator.state import write_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
@@ -52,6 +56,7 @@ class PreparedRecord:
     due: float
     """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
     gpu: GpuRecord | None = None
+    container: ContainerPart = field(default_factory=ContainerPart)
 
 
 class PreparedState:
@@ -67,8 +72,10 @@ class PreparedState:
         self._role = MigrationRole(record.role)
         self._routes = TreeRoutes(record.job, record.tree, self.tree.top)
         self._decisions = DecisionLog(state_dir)
-        self._store: JobStore = tree_store(state_dir, record.tree)
-        self._path = self._store.folder(record.job) / PREPARED_FILE
+        self._state_dir, trees = state_dir, tree_store(state_dir, record.tree)
+        self._store = JobStore(state_dir) if record.container.get("alone") else trees
+        self._path = trees.folder(record.job) / PREPARED_FILE
+        self._standby = record.container.get("standby", "")
         self.release_gpus: Callable[[], None] | None = None
         """Set by a destination's worker, whose cw-gpu has started the driver already."""
         self.lost: CwError | None = None
@@ -164,8 +171,12 @@ class PreparedState:
         self._decisions.write(self.record.operation, MigrationOutcome.WENT)
         if self._role is not MigrationRole.SOURCE:
             self._routes.switch(cast(RouteChanges, self.record.routes))
+        elif self._standby:
+            StandbyRegistry(self._state_dir).mark_moved(self._standby, self.record.container.get("to", ""))
         if self._role is MigrationRole.DESTINATION:
             self.tree.unlock()
+            if self._standby and self._store.knows(self.record.job):
+                mark_arrived(self._store.find(self.record.job).record)
 
     def go(self) -> None:
         if self._role is not MigrationRole.SOURCE:
@@ -173,9 +184,18 @@ class PreparedState:
 
     def complete(self) -> None:
         if self._role is MigrationRole.SOURCE:
-            self.tree.discard()
+            self.tree.discard(spare_init=bool(self._standby))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()
         else:
             self._routes.complete()
+        if job := self.record.container.get("job"):
+            self._keep_record(ClusterJob(**job))
         self._path.unlink(missing_ok=True)
+
+    def _keep_record(self, job: ClusterJob) -> None:
+        """Keep the record of a job in containers on the node of its tree 0, whose standby needs it."""
+        if not self.record.container.get("alone"):
+            ClusterJobStore(self._state_dir).follow(job)
+        elif self._store.knows(job.id):
+            write_json(Path(self._store.find(job.id).record.status).with_name(MIGRATED_RECORD), asdict(job))

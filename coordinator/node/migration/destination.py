@@ -6,19 +6,24 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
+from cw_snapshot.coordinator.node.migration.arrival_container import ArrivalContainer
 from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
 from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages.migration import MigrationCompleteResult
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.page_stream import PageStreamReceiver
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, discard_incarnation, new_record
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, container_log, mark_arriving
 from cw_snapshot.coordinator.slurm_allocation import step_daemon
 from cw_snapshot.coordinator.state import make_private_dir, write_json
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import refusals
+from cw_snapshot.snapshot.migration import container_requirements
 from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.migration.target import MigrationTarget
 from cw_snapshot.snapshot.network.addresses import AddressMap
@@ -38,6 +43,8 @@ class DestinationParticipant(MigrationParticipant):
     status.json.
     """
     _saved: JobRecord | None = None
+    _into: ArrivalContainer | None = None
+    _log: Path
 
     def _handlers(self) -> PhaseHandlers:
         return {
@@ -65,7 +72,7 @@ class DestinationParticipant(MigrationParticipant):
         request, new = self._request, self._request.addresses
         assert new is not None
         addresses = AddressMap(new.own, new.peers, new.endpoints)
-        self._findings += check_target(self._source["outline"], addresses, find_criu())
+        self._check(addresses)
         if bad := refusals(self._findings):
             raise MigrationRefusedError(bad)
         if request.plan_only:
@@ -79,21 +86,41 @@ class DestinationParticipant(MigrationParticipant):
             self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
 
+    def _check(self, addresses: AddressMap) -> None:
+        request, required = self._request, self._source["outline"]
+        if "container" not in required:
+            self._findings += check_target(required, addresses, find_criu())
+            return
+        if self._container.get("alone"):
+            self._use_own_store()
+        owner, key = self._source["record"].get("owner", ""), self._container.get("standby", "")
+        self._into = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
+        target = self._into.target
+        self._findings += container_requirements.check(required, target, trust=request.trust)
+        if not refusals(self._findings):  # a wrong image or volume explains the files that differ
+            with target.network():
+                self._findings += check_target(required, addresses, find_criu(), target.root)
+
     def _new_target(self, addresses: AddressMap) -> MigrationTarget:
         record = self._source["record"]
-        _, self._own = self._context.store.next_incarnation(self._request.job, record["incarnation"])
-        make_private_dir(Path(record["log"]).parent)
+        _, self._own = self._store.next_incarnation(self._request.job, record["incarnation"])
+        self._log = container_log(self._own) if self._into else Path(record["log"])
+        if self._into:
+            mark_arriving(self._own)
+        make_private_dir(self._log.parent)
         size = DeadlineInputs(self._source["processes"], 0, len(self._source["outline"]["sockets"]))
         return MigrationTarget(
             criu=find_criu(),
             name=self._context.name,
-            log=Path(record["log"]),
+            log=self._log,
             status=self._own / "status.json",
             limits=deadlines.restore_limits(size),
             guard_log=self._context.guard_log,
             log_level=self._settings.criu_log_level,
             addresses=addresses,
-            until=step_daemon(),
+            until=None if self._into else step_daemon(),
+            container=self._into.target if self._into else None,
+            builds=builds_registry(self._settings.state_dir),
             user=record["user"],
             trust=self._request.trust,
             number=self._request.tree,
@@ -107,7 +134,12 @@ class DestinationParticipant(MigrationParticipant):
 
     def _rebuild(self) -> None:
         assert self._rerouting is not None
-        self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+        try:
+            self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+        except (CwError, OSError) as error:
+            if self._into and (cause := self._into.limits.failure_cause()):
+                raise cause from error
+            raise
         self._target.reset(self._rerouting["routes"].get("outside", ()))
         self._register()
 
@@ -126,14 +158,16 @@ class DestinationParticipant(MigrationParticipant):
             root=old["root"],
             command=old["command"],
             folder=old["folder"],
-            log=Path(old["log"]),
+            log=self._log,
             status=self._own / "status.json",
             user=old["user"],
             labels=old["labels"],
             restored_from=old["restored_from"],
         )
         self._saved = replace(record, started=old["started"], owner=old.get("owner", ""))
-        self._context.store.save(self._saved)
+        if self._into:
+            self._saved = self._into.record(self._saved, self._former_addresses())
+        self._store.save(self._saved)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()
         if lease := self._source.get("lease"):
@@ -141,6 +175,25 @@ class DestinationParticipant(MigrationParticipant):
             LeaseGuardProcess(
                 lease, node, self._context.store, request.tree, launched.init, Path(old["log"])
             ).confirm()
+
+    def _former_addresses(self) -> dict[str, str]:
+        """Return where the earlier addresses of a job of one container lead, for the restore of its next
+        snapshot. The record of a job of several containers has that itself.
+        """
+        if not (self._container.get("alone") and self._into and self._into.target.container.own_network):
+            return {}
+        assert self._request.addresses is not None
+        new, before = self._request.addresses.own, self._source["record"].get("former_addresses", {})
+        leads = {**{address: new.get(to, to) for address, to in before.items()}, **new}
+        return {address: to for address, to in leads.items() if address not in new.values()}
+
+    def _end(self) -> None:
+        if (
+            self._guard_dismissed
+            and self._decisions.outcome(self._request.operation) is MigrationOutcome.ENDED
+        ):
+            self._target.undo_container_files()
+        super()._end()
 
     def _fail_waits(self, error: Exception) -> None:
         for waiting in (self._tree, self._stream):
@@ -163,6 +216,10 @@ class DestinationParticipant(MigrationParticipant):
         if self._tree is not None:
             self._footprint.unlink(missing_ok=True)
         if self._saved is not None:
-            self._context.store.forget(self._request.job)
+            self._store.forget(self._request.job)
+        if self._into is not None:
+            self._into.end_if_unfit(error)
+            if self._own is not None:
+                self._log.unlink(missing_ok=True)
         if self._own is not None:
             discard_incarnation(self._own)

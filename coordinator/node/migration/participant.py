@@ -9,8 +9,9 @@ import os
 import threading
 import time
 from abc import abstractmethod
+from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Protocol
+from typing import Protocol, cast
 
 from cw_snapshot.coordinator.node.migration.commit import (
     MigrationCancelledError,
@@ -24,7 +25,9 @@ from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
 from cw_snapshot.coordinator.protocol.messages.migration import (
+    ContainerInput,
     CutInput,
     MigrationCompleteResult,
     PauseResult,
@@ -36,6 +39,8 @@ from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, Pha
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
@@ -92,6 +97,9 @@ class MigrationParticipant(Participant):
         self._request = request
         self._context = context
         self._settings = context.settings
+        self._store = context.store
+        self._container: ContainerPart = {}
+        self._locks = ExitStack()
         self._decisions = DecisionLog(context.settings.state_dir)
 
         self._findings: list[Finding] = []
@@ -113,7 +121,7 @@ class MigrationParticipant(Participant):
         role = self._request.role
         if self._state is None:
             before = role is not MigrationRole.DESTINATION
-            return trees.find(self._context.store.running(self._request.job).root_pid) if before else None
+            return trees.find(self._store.running(self._request.job).root_pid) if before else None
         moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
         loser = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
         return None if role is loser else living_tree(self._state.tree)
@@ -133,12 +141,24 @@ class MigrationParticipant(Participant):
         """
         return {}
 
-    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput) -> None:
+    def _use_own_store(self) -> None:
+        """Keep the record among this node's own jobs, as a job of one container does, and lock it there too.
+        The prepared record stays among the trees, where the agent looks for it.
+        """
+        job = self._request.job
+        self._context.store.index.add_missing([job])
+        self._store = JobStore(self._settings.state_dir)
+        self._container["alone"] = True
+        if not self._request.plan_only:  # until this process ends
+            self._locks.enter_context(job_lock(self._store.lock_path(job), job))
+
+    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | ContainerInput) -> None:
+        self._container |= cast(ContainerPart, data.get("container", {}))
         if "routes" in data:
             self._rerouting = data
         elif "most_gpu_bytes" in data:
             self._most_gpu_bytes = data["most_gpu_bytes"]
-        else:
+        elif "outline" in data:
             self._source = data
 
     def interrupt(self, why: str) -> None:
@@ -247,6 +267,7 @@ class MigrationParticipant(Participant):
             us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
             self.stopped_since + self.pause_limit,
             self._gpu_record(),
+            self._container,
         )
         self._state = PreparedState(record, self._settings.state_dir)
         # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in

@@ -6,6 +6,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.caller_context import ordinary_uid
 from cw_snapshot.coordinator.node.lease_guard_start import lease_of
 from cw_snapshot.coordinator.node.migration.gpu_pause import predict_gpu_pause
 from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
@@ -25,7 +26,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.page_stream import PageStreamSender
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -37,16 +38,6 @@ _SAMPLE_TIME = timedelta(seconds=2)
 """How long `migrate --plan` watches the job's memory to estimate how fast the job changes it."""
 
 
-class ContainerMigrationError(CwError):
-    """Job {job} runs in containers, which can't be migrated live.
-
-    Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes.
-    """
-
-    code = "container-stays"
-    exit_code = ExitCode.REFUSED
-
-
 class SourceParticipant(MigrationParticipant):
     """Sends a tree of this node to its destination.
 
@@ -55,9 +46,12 @@ class SourceParticipant(MigrationParticipant):
 
     def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
         super().__init__(request, context)
-        self._record = context.store.running(request.job)
+        own = read_records([request.job], JobStore(context.settings.state_dir).find)
+        if any(view.runs and view.record.standby for view in own) and ordinary_uid() is None:
+            self._use_own_store()
+        self._record = self._store.running(request.job)
         if self._record.standby:
-            raise ContainerMigrationError(job=request.job)
+            self._container["standby"] = self._record.standby
         tree = trees.find(self._record.root_pid)
         self._job = tree_size.read(tree)
         size = DeadlineInputs(self._job.processes, self._job.private_bytes, self._job.connections)
@@ -102,7 +96,7 @@ class SourceParticipant(MigrationParticipant):
             "gpu_bytes": gpus.gpu_bytes if gpus else 0,
             "outline": cast(OutlineJson, self._tree.requirements(plan_only=self._request.plan_only)),
             "record": cast(JobRecordJson, asdict(self._record)),
-            "lease": lease_of(self._context.store, self._record),
+            "lease": lease_of(self._store, self._record),
             "port": self._stream.port,
             "processes": self._job.processes,
         }
@@ -111,12 +105,13 @@ class SourceParticipant(MigrationParticipant):
         self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
         rate = self._stream.probe()
         private = self._job.private_bytes
-        if gpus := self._tree.gpus:
-            changing = private = private + gpus.gpu_bytes
+        if (gpus := self._tree.gpus) or self._record.standby:
+            changing = private = self._tree.whole_bytes(self._job)
             if not self._request.plan_only:
                 self._part = self._tree
                 self._tree.pre_copy(self._stream)
-                gpus.prepare()
+                if gpus:
+                    gpus.prepare()
         elif self._request.plan_only:
             changing = self._tree.sample_changes(_SAMPLE_TIME)
         else:

@@ -19,7 +19,7 @@ from typing import Any
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE, DecisionLog
-from cw_snapshot.coordinator.records.jobs.local import JobState, read_records, tree_stores
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_stores
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, read_record
 from cw_snapshot.snapshot.kernel.procfs import boot_id
@@ -164,7 +164,7 @@ class MigrationWatchdog:
 
     def _containers(self) -> Iterator[int]:
         """Yield the pid of a process in each container in which a tree of this node runs."""
-        for store in tree_stores(self._state_dir).values():
+        for store in (JobStore(self._state_dir), *tree_stores(self._state_dir).values()):
             views = read_records(store.index.jobs(), store.find)
             yield from (v.record.init for v in views if v.record.standby and v.state is JobState.RUNNING)
 

@@ -31,7 +31,7 @@ is checked. It is a lower bound, so that no restore is refused that may fit.
 
 
 class ContainerTooSmallError(CwError):
-    """The container is too small for the job: {why}. The job does not run; its snapshot is intact.
+    """The container is too small for the job: {why}. The job does not run in it; nothing is lost.
 
     Fix: start a container with a higher {limit} limit.
     """

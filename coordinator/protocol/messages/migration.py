@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import (
     FindingJson,
@@ -102,6 +103,14 @@ class PreCopyInput(SourcePlanResult):
 
     node: NotRequired[str]
     """The destination's own name in the cluster."""
+    container: NotRequired[ContainerPart]
+
+
+@final
+class ContainerInput(TypedDict):
+    """What the source of a container's tree is sent with the phase REBUILD."""
+
+    container: ContainerPart
 
 
 @final
@@ -119,6 +128,7 @@ class RebuildInput(TypedDict):
     """
 
     routes: RouteChanges
+    container: NotRequired[ContainerPart]
     unheld: NotRequired[list[Any]]
     """TCP connection ends that criu could not dump, since no descriptor holds them (not yet accepted, or
     closed); each is an `InTransitEnd` as a list.

@@ -182,7 +182,7 @@ class SharedJobDocuments(JobDocuments):
         token = self._tokens.pop((job, kind))
 
         def released(entry: JobEntry) -> JobEntry | None:
-            if "record" in entry.documents or entry.holders.get(kind) != token:
+            if entry.documents or entry.holders.get(kind) != token:
                 return entry
             others = {name: one for name, one in entry.holders.items() if name != kind}
             is_needed = any(name in others and self.is_held(job, name) for name in _HOLDS)

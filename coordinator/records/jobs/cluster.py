@@ -126,6 +126,8 @@ class OpenMigration:
     """The migration's outcome, `went` (committed) or `ended` (aborted). Empty until it is known and the job's
     record has been updated to match.
     """
+    alone: bool = False
+    """The job has one container, and so no record besides this one."""
 
     @property
     def job_after(self) -> ClusterJob:
@@ -142,7 +144,8 @@ def _migration_document(migration: OpenMigration) -> Document:
     after = {k: v for k, v in migration.after.items() if k not in ("start_findings", "first_nodes")}
     if not after.get("witnesses"):
         after.pop("witnesses", None)
-    return _document_of(replace(migration, after=after))
+    document = _document_of(replace(migration, after=after))
+    return {name: value for name, value in document.items() if name != "alone" or value}
 
 
 def _checked(job: str) -> str:
@@ -437,7 +440,22 @@ class ClusterJobStore:
         documents = self._documents
         document = documents.get(_checked(job), "migration")
         migration = parse_record(document, OpenMigration, documents.place(job, "migration"))
-        return migration if migration and _is_migrating(self.find(job), migration) else None
+        return (
+            migration if migration and (migration.alone or _is_migrating(self.find(job), migration)) else None
+        )
+
+    def follow(self, job: ClusterJob) -> None:
+        """Save a job's record as a migration that another machine may have led has left it, unless this is
+        the record of a later job.
+        """
+
+        def followed(now: ClusterJob | None) -> ClusterJob:
+            if now is None or now.started < job.started:
+                return job
+            is_over = now.started > job.started or now.stopped
+            return now if is_over else replace(job, stop_asked=now.stop_asked)
+
+        self._change(job.id, followed)
 
     def record_outcome(self, migration: OpenMigration, outcome: str) -> None:
         """Record a migration's outcome. If it has committed, first update the job's record to the
@@ -450,7 +468,7 @@ class ClusterJobStore:
             after = replace(migration.job_after, first_nodes=now.first_nodes or now.nodes)
             return replace(after, stop_asked=now.stop_asked, start_findings=now.start_findings)
 
-        if outcome == "went" and self.open_migration(migration.job):
+        if outcome == "went" and not migration.alone and self.open_migration(migration.job):
             self._change(migration.job, moved)
         self.save_migration(replace(migration, verdict=outcome))
 

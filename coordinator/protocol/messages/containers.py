@@ -1,0 +1,39 @@
+"""What the coordinator and the nodes tell each other about containers in a migration."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Topic
+
+
+class ContainerQuestion(JobQuestion):
+    tree: int | None
+    """None for a job of one container."""
+
+
+class ContainerAnswer(TypedDict):
+    standby: bool
+    """Whether a cw-standby tends the tree. If not, the other fields are None."""
+    interfaces: dict[str, list[str]] | None
+    """The container's addresses by interface; None if it uses its node's network."""
+    job: dict[str, Any] | None
+    """For tree 0, the job's `ClusterJob` in the node's state directory, if there is one."""
+
+
+CONTAINER: Topic[ContainerQuestion, ContainerAnswer] = Topic("container")
+
+
+class ContainerPart(TypedDict, total=False):
+    """What one participant needs to migrate a container. It comes with the input of AHEAD or REBUILD, and is
+    kept in the prepared record.
+    """
+
+    alone: bool
+    """The job has one container, so its record is among the jobs of one node."""
+    standby: str
+    """The standby, as PID-STARTTIME, that gives the tree away or receives it."""
+    to: str
+    """For a source, the destination node."""
+    job: dict[str, Any]
+    """The job's `ClusterJob` after the commit, if the node that then has tree 0 must keep it."""

@@ -1,0 +1,87 @@
+"""Containers migrate alive into a waiting cw-standby, each with a network of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.containers.image import JOBS
+from tests.containers.moves import MovingPods
+from tests.containers.pods import NOTICE
+from tests.containers.standbys import counts
+from tests.lab.cluster import EXCHANGE
+from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+
+@pytest.fixture
+def pods(engine, make_lab, podman):  # noqa: F811
+    return MovingPods(engine, make_lab(nodes=2, nics=1), podman, EXCHANGE)
+
+
+def moved(done, old):
+    assert done.code == 0, done
+    assert old.wait() == 0, old.logs()
+
+
+def test_both_ranks_move_and_the_job_is_saved_and_restored(pods, undisturbed):  # noqa: F811
+    boxes = [pods.rank("n1", 0), pods.rank("n2", 1)]
+    pods.wait_steps(3)
+    assert pods.move("n1", "--from", "n1").json["code"] == "no-standby"
+
+    first = pods.waiting("n2", pods.rank("n2", 0))
+    plan = pods.move("n1", "--from", "n1", "--plan").json
+    assert plan["changing_bytes"] == plan["bytes"] > 0, plan
+    moved(pods.move("n1", "--from", "n1", "--to", "n2"), boxes[0])
+    pods.wait_steps(3)
+
+    # The record has followed tree 0, whose standby saves the job.
+    os.kill(first.pid, signal.SIGTERM)
+    assert [first.wait(), boxes[1].wait()] == [75, 75], first.logs()
+    boxes = [pods.rank("n1", 0), pods.rank("n2", 1)]
+    boxes[0].await_log("goes on from")
+    pods.wait_steps(3)
+
+    second = pods.waiting("n1", pods.rank("n1", 1))
+    moved(pods.move("n1", "--from", "n2"), boxes[1])
+    assert pods.finish() == undisturbed
+    assert [boxes[0].wait(), second.wait()] == [0, 0]
+
+
+KEEPS_FILES = """import itertools, os, socket, sys, time
+server, held = socket.create_server((sys.argv[1], 2000)), open("/tmp/held", "w+")
+ballast = os.urandom(48 << 20)
+open("/closed", "w").write("kept")
+for n in itertools.count():
+    if open("/out/slow").read():
+        with socket.create_connection((sys.argv[1], 2000)), server.accept()[0]: pass
+        print("dialled", open("/closed").read(), os.path.getsize("/tmp/held") == n)
+        break
+    held.write("x"); held.flush(); print(n, flush=True); time.sleep(0.05)"""
+
+
+@pytest.mark.slow
+def test_one_container_moves_with_its_files_and_unfit_ones_are_refused(pods):
+    def start(node, **how):
+        network, address = pods.network()
+        how = {"network": network, "volumes": [f"{pods.out}:/out", JOBS], **how}
+        command = ["python3", "-c", KEEPS_FILES, address]
+        return pods.agents[node].run(pods.podman, "one", command, *NOTICE, **how)
+
+    old = start("n1")
+    assert counts(old), old.logs()
+    small = pods.waiting("n2", start("n2", memory=32 << 20), "one")
+    refused = pods.move("n1", "--from", "n1", job="one")
+    assert (refused.code, refused.json["code"]) == (3, "container-too-small"), refused
+    small.remove()
+    for source, node in (("n1", "n2"), ("n2", "n1")):
+        new = pods.waiting(node, start(node), "one")
+        moved(pods.move("n1", "--from", source, job="one"), old)
+        old = new
+        assert counts(new), new.logs()
+    pods.slow.write_text("dial the first address")
+    old.await_log("dialled kept True")
+    assert old.wait() == 0
