@@ -255,11 +255,10 @@ class _Migration:
                 raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
             self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
-            failure = failures.migration_error(self._done)
             if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
-                state = "stays where it was"
-                raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=[str(failure)])
-            raise failure from self._done.raised
+                state, why = "was not migrated", self._done.barrier.why
+                raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
+            raise failures.migration_error(self._done) from self._done.raised
         if self._plan_only:
             self._report.findings += self._too_slow()
         else:

@@ -41,9 +41,9 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
 
         return topics.CACHE.answered_by(cache_topic.answer)
     if topic == CONTAINER:
-        from cw_snapshot.coordinator.node.jobs import container_trees
+        from cw_snapshot.coordinator.node.jobs import migrating_containers
 
-        return CONTAINER.answered_by(container_trees.answer)
+        return CONTAINER.answered_by(migrating_containers.answer)
     if topic == topics.GUARD:
         from cw_snapshot.coordinator.node import lease_guard_start
 

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
-from cw_snapshot.coordinator.node.jobs.container_trees import MIGRATED_RECORD
+from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
 from cw_snapshot.coordinator.node.migration import gpu_resume
 from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord
 from cw_snapshot.coordinator.protocol import deadlines
