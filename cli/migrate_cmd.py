@@ -45,7 +45,11 @@ if TYPE_CHECKING:
 )
 @click.option("--if-idle", is_flag=True, help="Refuse a node of --to that runs another job.")
 @click.option(
-    "--interface", metavar="NAME", help="The network interface that sends the memory (the source's first)."
+    "--interface",
+    "interfaces",
+    multiple=True,
+    metavar="NAME",
+    help="A network interface that sends the memory; repeatable. Default: all that both nodes have.",
 )
 @plan_option("Only check the nodes and predict the pause.")
 @click.option("--force", is_flag=True, help="Try despite findings about the job, or a long predicted pause.")
@@ -67,7 +71,7 @@ def migrate_command(
     sources: tuple[list[str], ...],
     destinations: tuple[list[str], ...],
     if_idle: bool,
-    interface: str | None,
+    interfaces: tuple[str, ...],
     plan: bool,
     force: bool,
     or_restart: bool,
@@ -108,7 +112,7 @@ def migrate_command(
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    request = MigrationRequest(job, old, new, interface, force, gpu=live_gpu or (gpu and not or_restart))
+    request = MigrationRequest(job, old, new, interfaces, force, gpu=live_gpu or (gpu and not or_restart))
     with TerminalProgress() as display:
         report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
     if not force and plan and (bad := refusals(report.findings)):

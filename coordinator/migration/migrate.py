@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -120,11 +120,25 @@ def _attempt(
     return report
 
 
-def _link_host(node: str, facts: wire.NodeFacts, interface: str | None) -> str:
-    usable = [each.name for each in facts.interfaces if each.addresses]
-    if interface is not None and interface not in usable:
-        raise NoLinkInterfaceError(node=node, interface=interface, interfaces=", ".join(usable) or "none")
-    return job_addresses(node, facts, interface)[1][0]
+def _link_paths(
+    node: str, source: wire.NodeFacts, destination: wire.NodeFacts, chosen: Sequence[str]
+) -> dict[str, str]:
+    """Return the addresses from which the source `node` sends pages, each with the destination's address on
+    the interface of that name, or "". Older agents use only the first.
+
+    Unless interfaces are `chosen`, these are the source's first and all that both nodes have, except those
+    for management and those whose address both have, such as a container bridge's.
+    """
+    ours, theirs = (
+        {i.name: min(i.addresses, key=lambda address: ":" in address) for i in f.interfaces if i.addresses}
+        for f in (source, destination)
+    )
+    if missing := [name for name in chosen if name not in ours]:
+        raise NoLinkInterfaceError(node=node, interface=missing[0], interfaces=", ".join(ours) or "none")
+    shared = (n for n in ours if n in theirs and not n.startswith("mgmt") and ours[n] not in theirs.values())
+    names = chosen or [job_addresses(node, source, None)[0], *shared]
+    pairs = ((ours[name], theirs.get(name, "")) for name in names)
+    return {host: own if (":" in own) == (":" in host) else "" for host, own in pairs}
 
 
 class _Migration:
@@ -176,6 +190,7 @@ class _Migration:
         )
         report.operation = executor.op.id if executor.op else None
         participants = [*self._before, *(self._after[tree] for tree in self._to)]
+        self._paths: dict[int, dict[str, str]] = {}
         node_requests = self._node_requests(facts)
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
@@ -202,7 +217,9 @@ class _Migration:
         node_requests = [node_request(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
         for tree in self._to:
             source = self._job.nodes[tree]
-            host = _link_host(source, facts[source], self._request.interface)
+            paths = _link_paths(source, facts[source], facts[self._to[tree]], self._request.interfaces)
+            host, *more = paths
+            self._paths[tree] = {other: paths[other] for other in more}
             node_requests[tree] = node_request(
                 tree, MigrationRole.SOURCE, link_host=host, link_key=secrets.token_bytes(32)
             )
@@ -312,7 +329,7 @@ class _Migration:
                 for t in planned
             }
             arriving = {
-                t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t]})
+                t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t], "paths": self._paths[t]})
                 for t, plan in planned.items()
             }
             self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})

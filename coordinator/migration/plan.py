@@ -50,9 +50,9 @@ class MigrationRequest:
     """The node to migrate to for each source node, in the same order; empty until `evacuate` has
     chosen spares.
     """
-    interface: str | None = None
-    """The network interface over which the source nodes send the pages; None for the first that is not for
-    management.
+    interfaces: Sequence[str] = ()
+    """The network interfaces over which the source nodes send the pages; empty for all that a source shares
+    with its destination, except those for management.
     """
     force: bool = False
     gpu: bool = False

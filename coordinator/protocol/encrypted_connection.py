@@ -2,6 +2,9 @@
 
 Not TLS: a node's certificate can't authenticate a client, and Python's ssl module takes the interpreter lock
 for every 16 KiB. The key is new for each migration and comes from the coordinator over mutual TLS.
+
+The cipher is that of the package `cryptography`, which releases the lock. It brings a recent OpenSSL, whose
+AES-GCM uses vector instructions: three times as fast as OpenSSL 3.0, which storage_c may find on a node.
 """
 
 from __future__ import annotations
@@ -42,11 +45,20 @@ class EncryptedConnection:
     :param most: the largest frame to accept, in bytes.
     :param handshake: time limit for each step in which both ends prove that they have the key.
     :param dialled: true at exactly one end.
+    :param revision: a number up to 255 that tells the other end which messages this one knows. It is the type
+        of the first frame, which older releases send as 0 and ignore.
     :raises OSError: from every method; the connection is useless afterwards.
     """
 
     def __init__(
-        self, link: socket.socket, key: bytes, most: int, handshake: timedelta, *, dialled: bool = False
+        self,
+        link: socket.socket,
+        key: bytes,
+        most: int,
+        handshake: timedelta,
+        *,
+        dialled: bool = False,
+        revision: int = 0,
     ) -> None:
         self._link = link
         self._sealed, self._plain = memoryview(bytearray(most + _TAG)), memoryview(bytearray(most))
@@ -61,8 +73,8 @@ class EncryptedConnection:
         keys = HKDF(SHA256(), 64, ours + theirs if dialled else theirs + ours, _VERSION).derive(key)
         forth, back = AESGCM(keys[:32]), AESGCM(keys[32:])
         self._out, self._in = (forth, back) if dialled else (back, forth)
-        self.send(0, b"")
-        self.receive()
+        self.send(revision, b"")
+        self.peer_revision, _ = self.receive()
         link.settimeout(None)
 
     def send(self, kind: int, data: bytes | memoryview) -> None:

@@ -1,21 +1,27 @@
 """The encrypted TCP connections that carry a migrating tree's memory from its source to its destination.
 
-The source listens, and the destination opens several connections. Each carries one batch of pages at a time
-and its acknowledgement, so packing, sending and receiving overlap between connections.
-docs/internals/migration.md has the format.
+The source listens on each of its interfaces, and the destination opens connections to all that it reaches.
+One is kept for control messages, which must not wait behind pages. Each of the others, a *lane*, has a thread
+at both ends. Reading, encrypting, sending and writing pages are one native call each for a whole batch,
+without the GIL. docs/internals/page-link.md has the format.
 """
 
 from __future__ import annotations
 
+import os
 import queue
+import select
 import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from itertools import chain, repeat, takewhile
+from typing import NamedTuple
 
 import zstandard
 
@@ -24,14 +30,28 @@ from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConne
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
-CONNECTIONS = 6
-"""The number of TCP connections that carry a migrating tree's pages. One more is kept free for control
-messages, which must not wait behind pages.
-"""
-_RAW, _ZSTD, _PROBE, _ACK = range(4)
+WINDOW = 4
+"""The most batches that a lane has sent and the destination has not yet acknowledged."""
+MIN_LANES, MAX_LANES = 4, 48
+"""The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
+_OLD_CONNECTIONS = 7
+"""The number of connections between two ends of which one has revision 0."""
+_REVISION = 1
+"""Since revision 1, the destination chooses the number of connections, and sends a `_JOIN` on each."""
+_RAW, _ZSTD, _PROBE, _ACK, _JOIN = range(5)
 _HANDLING = struct.Struct("<d")
 """The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
 batch.
+"""
+_PLACE = struct.Struct("<HH")
+"""The body of a `_JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
+_FULL_PACKETS = bytes(32 << 10)
+"""What the source sends first on each connection. It does not arrive if the interfaces' MTUs don't fit."""
+_PROBE_BATCHES, _PROBE_SECONDS = 16, 0.25
+"""Measuring the link ends after this many batches for each lane, or this time."""
+_TOO_SLOW = 1 / 8
+"""An interface with less than this part of the fastest one's rate is left out: waiting for its last batches
+would add more to the pause than it saves.
 """
 
 
@@ -51,7 +71,10 @@ class CompressionChooser:
     sooner.
     """
 
-    _SAMPLE_EVERY = 32
+    _SAMPLE_EVERY, _SAMPLE_RARELY = 32, 512
+    """The batches from one trial of compression to the next. Trials are rare while a batch is sent in less
+    time than compressing it would take.
+    """
     _UNPACKING = 1.4
     """The estimated time to compress and then decompress a batch of pages, as a multiple of the time to
     compress it.
@@ -59,21 +82,27 @@ class CompressionChooser:
 
     def __init__(self) -> None:
         self._batches = 0
-        self._sent = self._sending = self._saved = self._saving = 0.0
+        self._sent = self._sending = self._tried = self._saved = self._saving = 0.0
 
     def should_compress(self) -> bool:
         """Return whether to compress the next batch of pages. Now and then it says yes only to get a new
         measurement.
         """
         self._batches += 1
-        pays = self._saved * self._sending > self._UNPACKING * self._saving * self._sent
-        return pays or self._batches % self._SAMPLE_EVERY == 0
+        cost = self._UNPACKING * self._saving * self._sent
+        every = self._SAMPLE_EVERY if self._tried * self._sending >= cost else self._SAMPLE_RARELY
+        return self._saved * self._sending > cost or self._batches % every == 0
 
     def sent(self, nbytes: int, seconds: float) -> None:
         self._sent, self._sending = 0.8 * self._sent + nbytes, 0.8 * self._sending + seconds
 
-    def compressed(self, saved_bytes: int, seconds: float) -> None:
+    def compressed(self, nbytes: int, saved_bytes: int, seconds: float) -> None:
+        self._tried = 0.7 * self._tried + nbytes
         self._saved, self._saving = 0.7 * self._saved + saved_bytes, 0.7 * self._saving + seconds
+
+
+def _reason(error: OSError) -> str:
+    return error.strerror or str(error)
 
 
 class _StreamEnd:
@@ -85,13 +114,17 @@ class _StreamEnd:
         self._address = address
         self._sockets: list[socket.socket] = []
         self._failure: Exception | None = None
+        self.notes: list[str] = []
+        """Which of the source's addresses carry no pages, and why."""
 
-    def fail(self, error: Exception) -> Exception:
+    def fail(self, error: Exception, address: str = "") -> Exception:
         """Shut down all of a migration's connections for pages because of `error`, which wakes the threads
         that wait on them. Return the error from the first call, which is the original cause.
+
+        :param address: the source's address on the connection that failed, if it is known.
         """
         if isinstance(error, OSError):
-            error = PageStreamError(address=self._address, why=error.strerror or str(error))
+            error = PageStreamError(address=address or self._address, why=_reason(error))
         self._failure = self._failure or error
         for one in self._sockets:
             with suppress(OSError):
@@ -110,13 +143,19 @@ class _StreamEnd:
             one.close()
 
 
-class _SenderConnection:
-    """One TCP connection over which a migration's source sends pages, with its own buffer and compressor."""
+class _Lane:
+    """One TCP connection over which a migration's source sends batches, with its own buffer and compressor.
+    One thread uses it at a time.
+    """
 
-    def __init__(self, connection: EncryptedConnection) -> None:
-        self.connection = connection
+    def __init__(self, link: socket.socket, connection: EncryptedConnection) -> None:
+        self.link, self.connection = link, connection
+        self.address: str = link.getsockname()[0]
         self.buffer = memoryview(bytearray(BATCH_BYTES))
         self.compressor = zstandard.ZstdCompressor(level=1)
+        self.unacknowledged: deque[tuple[int, float]] = deque()
+        """The bytes of each batch in the window, and the seconds that it took to hand them to the kernel."""
+        self.acknowledged_bytes, self.acknowledged_at = 0, 0.0
 
 
 class PageStreamSender(_StreamEnd):
@@ -125,52 +164,109 @@ class PageStreamSender(_StreamEnd):
 
     :param host: our address to listen on.
     :param key: known to these two ends and the coordinator only.
+    :param more: our addresses on further interfaces.
     :raises PageStreamError: from every method, unless :meth:`fail` named another cause.
     """
 
-    def __init__(self, host: str, key: bytes) -> None:
+    def __init__(self, host: str, key: bytes, more: Iterable[str] = ()) -> None:
         super().__init__(host)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._key = key
+        self._listeners: dict[socket.socket, Acceptor] = {}
+        self.ports: dict[str, int] = {}
+        """The port on which we listen, by address."""
         try:
-            listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
-            self._listener = self._keep(listener)
+            self._listen(host)
         except OSError as error:
             raise self.fail(error) from error
-        self.port: int = self._listener.getsockname()[1]
-        self._key = key
-        self._acceptor = Acceptor(listener, self._shake_hands, HANDSHAKE)
+        for other in more:
+            try:
+                self._listen(other)
+            except OSError as error:
+                self.notes.append(f"no pages are sent from {other}: {_reason(error)}")
+        self.port = self.ports[host]
         self._pace = CompressionChooser()
-        self._free: queue.Queue[_SenderConnection] = queue.Queue()
-        self._express: queue.Queue[_SenderConnection] = queue.Queue()
-        self._threads = ThreadPoolExecutor(2 * CONNECTIONS, "page link")
+        self._joined: dict[int, _Lane] = {}
+        self._lanes: list[_Lane] = []
+        self._free: queue.Queue[_Lane] = queue.Queue()
+        self._express: queue.Queue[_Lane] = queue.Queue()
+        self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
         self._counting = threading.Lock()
         self.wire_bytes = 0
         """Bytes sent to the migration's destination so far, after compression."""
 
+    def _listen(self, host: str) -> None:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = self._keep(socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN))
+        acceptor: Acceptor = Acceptor(listener, lambda caller: self._shake_hands(caller, acceptor), HANDSHAKE)
+        self._listeners[listener], self.ports[host] = acceptor, listener.getsockname()[1]
+
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
-        self._acceptor.run(limit)
+        with ThreadPoolExecutor(len(self._listeners)) as threads:
+            list(threads.map(lambda acceptor: acceptor.run(limit), self._listeners.values()))
         with self._counting:
-            if self._failure or self._free.qsize() < CONNECTIONS:
+            if self._failure or not self._lanes:
                 raise self.fail(TimeoutError("timed out"))
-            self._listener.close()
+            for listener in self._listeners:
+                listener.close()
+        self._use(self._lanes)
+        self._express.put(self._joined[0])
+        threading.Thread(target=self._watch, args=[self._joined[0].link], daemon=True).start()
 
-    def _shake_hands(self, caller: socket.socket) -> None:
-        connection = EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE)
+    def _shake_hands(self, caller: socket.socket, acceptor: Acceptor) -> None:
+        connection = EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
+        acceptor.trust(caller)
+        self._sockets.append(caller)
+        place = None
+        if connection.peer_revision:
+            connection.send(_PROBE, _FULL_PACKETS)
+            place = _receive(connection, _JOIN, _PLACE)
         with self._counting:
-            self._acceptor.trust(caller)
-            self._sockets.append(caller)
-            (self._express if self._express.empty() else self._free).put(_SenderConnection(connection))
-            if self._free.qsize() == CONNECTIONS:
-                self._listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
+            number, count = place or (len(self._joined), _OLD_CONNECTIONS)
+            self._joined[int(number)] = _Lane(caller, connection)
+            if not self._lanes and count > 1 and self._joined.keys() == set(range(int(count))):
+                self._lanes = [self._joined[number] for number in range(1, int(count))]
+                for listener in self._listeners:
+                    listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
+
+    def _use(self, lanes: list[_Lane]) -> None:
+        self._lanes, self._free = lanes, queue.Queue()
+        for lane in lanes:
+            self._free.put(lane)
+
+    def _watch(self, express: socket.socket) -> None:
+        """Fail when the connection for messages ends. Lanes can't tell by themselves that the destination is
+        gone, since they have no time limit. The destination can, and then closes this connection.
+        """
+        with suppress(OSError, ValueError):  # we have closed it
+            ended = select.poll()
+            ended.register(express, select.POLLRDHUP)
+            ended.poll()
+            code = express.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            self.fail(ConnectionError(os.strerror(code) if code else "the other end has closed it"))
 
     def probe(self) -> float:
         """Measure the rate to the migration's destination with data that does not compress, in bytes per
-        second.
+        second, and stop using interfaces that are far slower than the others. Call it before :meth:`send`.
         """
-        count, begun = 2 * CONNECTIONS, time.monotonic()
-        self._send_all([len] * count, _PROBE, urgent=False)
-        return count * BATCH_BYTES / (time.monotonic() - begun)
+        begun = time.monotonic()
+        more = repeat(len, _PROBE_BATCHES * len(self._lanes))
+        in_time = takewhile(lambda _: time.monotonic() - begun < _PROBE_SECONDS, more)
+        self._send_all(chain([len] * len(self._lanes), in_time), _PROBE, urgent=False)
+
+        def rate(lanes: Sequence[_Lane]) -> float:
+            seconds = max(lane.acknowledged_at for lane in lanes) - begun
+            return sum(lane.acknowledged_bytes for lane in lanes) / seconds
+
+        used = {lane.address for lane in self._lanes if lane.acknowledged_bytes}
+        rates = {one: rate([lane for lane in self._lanes if lane.address == one]) for one in sorted(used)}
+        best = max(rates.values())
+        slow = [address for address in rates if rates[address] < _TOO_SLOW * best]
+        for address in slow:
+            why = f"it carries {rates[address] / 1e6:.0f} MB/s, and another interface {best / 1e6:.0f}"
+            self.notes.append(f"no pages are sent from {address}: {why}")
+        self._use([lane for lane in self._lanes if lane.address not in slow])
+        return rate(self._lanes)
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._send_all(batches, _RAW, urgent=urgent)
@@ -178,22 +274,26 @@ class PageStreamSender(_StreamEnd):
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
         waiting, turn, lanes = iter(batches), threading.Lock(), self._express if urgent else self._free
 
-        def work() -> None:
-            try:
-                while not self._failure:
-                    with turn:
-                        pack = next(waiting, None)
-                    if pack is None:
-                        return
-                    lane = lanes.get()
-                    try:
-                        self._send_one(lane, kind, lane.buffer[: pack(lane.buffer)])
-                    finally:
-                        lanes.put(lane)
-            except Exception as error:
-                self.fail(error)
+        def take() -> BatchPacker | None:
+            with turn:
+                return None if self._failure else next(waiting, None)
 
-        others = [] if urgent else [self._threads.submit(work) for _ in range(CONNECTIONS - 1)]
+        def work() -> None:
+            lane = None
+            try:
+                if first := take():
+                    lane = lanes.get()
+                    if kind == _RAW and not urgent:
+                        # The kernel would also end a connection whose reader makes it wait (tcp(7)).
+                        lane.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+                    self._stream(lane, kind, chain([first], iter(take, None)))
+            except Exception as error:
+                self.fail(error, lane.address if lane else "")
+            finally:
+                if lane:
+                    lanes.put(lane)
+
+        others = [] if urgent else [self._threads.submit(work) for _ in self._lanes[1:]]
         work()
         for other in others:
             if not other.cancel():
@@ -201,29 +301,76 @@ class PageStreamSender(_StreamEnd):
         if self._failure:
             raise self._failure
 
-    def _send_one(self, lane: _SenderConnection, kind: int, data: memoryview) -> None:
-        if kind == _RAW and self._pace.should_compress():
+    def _stream(self, lane: _Lane, kind: int, batches: Iterator[BatchPacker]) -> None:
+        """Send batches over one lane, and return when all are acknowledged."""
+        for pack in batches:
+            sent_as, data = kind, lane.buffer[: pack(lane.buffer)]
+            if kind == _RAW and self._pace.should_compress():
+                begun = time.monotonic()
+                small = lane.compressor.compress(data)
+                self._pace.compressed(len(data), len(data) - len(small), time.monotonic() - begun)
+                if len(small) < len(data):
+                    sent_as, data = _ZSTD, memoryview(small)
             begun = time.monotonic()
-            small = lane.compressor.compress(data)
-            self._pace.compressed(len(data) - len(small), time.monotonic() - begun)
-            if len(small) < len(data):
-                kind, data = _ZSTD, memoryview(small)
+            lane.connection.send(sent_as, data)
+            lane.unacknowledged.append((len(data), time.monotonic() - begun))
+            if len(lane.unacknowledged) == WINDOW:
+                self._await_acknowledgement(lane, kind)
+        while lane.unacknowledged:
+            self._await_acknowledgement(lane, kind)
+
+    def _await_acknowledgement(self, lane: _Lane, kind: int) -> None:
         begun = time.monotonic()
-        lane.connection.send(kind, data)
-        (handling,) = _HANDLING.unpack(lane.connection.receive()[1])
+        (handling,) = _receive(lane.connection, _ACK, _HANDLING)
+        nbytes, sending = lane.unacknowledged.popleft()
+        lane.acknowledged_bytes, lane.acknowledged_at = lane.acknowledged_bytes + nbytes, time.monotonic()
         with self._counting:
-            self._pace.sent(len(data), time.monotonic() - begun - handling)
-            self.wire_bytes += 0 if kind == _PROBE else len(data)
+            self._pace.sent(nbytes, max(0.0, sending + lane.acknowledged_at - begun - handling))
+            self.wire_bytes += 0 if kind == _PROBE else nbytes
 
     def close(self) -> None:
         super().close()
         self._threads.shutdown(wait=False)
 
 
+def _receive(connection: EncryptedConnection, kind: int, body: struct.Struct) -> tuple[float, ...]:
+    """Return the numbers in the next frame, which must be of this kind."""
+    got, data = connection.receive()
+    if got != kind or len(data) != body.size:
+        raise ConnectionError("the other end has sent an unexpected frame")
+    return body.unpack(data)
+
+
+class PagePath(NamedTuple):
+    """The way from a migration's destination to a further interface of its source."""
+
+    host: str
+    port: int
+    own: str
+    """The destination's address to dial from, so that routing by source address selects its interface. Empty
+    to let the kernel choose.
+    """
+    limit: timedelta
+    """How long the source may take to answer there."""
+
+
+class _Dialled(NamedTuple):
+    host: str
+    connection: EncryptedConnection
+
+
+def lanes_for_each(paths: int, cores: int) -> int:
+    """Return the number of lanes on each of `paths` interfaces. There are at least two, so that one keeps the
+    wire busy while the other reads pages.
+    """
+    return max(2, -(-min(max(cores, MIN_LANES), MAX_LANES) // paths))
+
+
 class PageStreamReceiver(_StreamEnd):
     """Receives a migrating tree's pages on the destination, over encrypted TCP connections.
 
-    :param take_in: called with each batch of pages, from several threads.
+    :param take_in: called with each batch of pages, from several threads. While it blocks, its lane is not
+        read, and the source stops sending on it.
     :param failed: called with the cause when the connections end, also when the source closes them.
     """
 
@@ -234,24 +381,58 @@ class PageStreamReceiver(_StreamEnd):
         self._take_in = take_in
         self._failed = failed
 
-    def connect(self, port: int, key: bytes, limit: timedelta) -> None:
-        """Open all connections to the source, and receive on each in a thread.
+    def connect(
+        self, port: int, key: bytes, limit: timedelta, more: Sequence[PagePath] = (), cores: int = 1
+    ) -> None:
+        """Open all connections to the source, and receive on each in a thread. An address that does not
+        answer is left out, with a note.
 
-        :raises PageStreamError: the source can't be reached, or has another key.
+        :param cores: of the node that has fewer.
+        :raises PageStreamError: the source can't be reached at any address, or has another key.
         """
+        paths = [PagePath(self._address, port, "", limit), *more]
+        with ThreadPoolExecutor(len(paths)) as threads:
+            attempts = {path: threads.submit(self._dial, path, key, limit) for path in paths}
+        reached, errors = dict[PagePath, _Dialled](), dict[str, OSError]()
+        for path, attempt in attempts.items():
+            try:
+                reached[path] = attempt.result()
+            except OSError as error:
+                errors[path.host] = error
+        if not reached:
+            raise self.fail(errors[self._address], ", ".join(errors)) from errors[self._address]
+        self.notes += [f"no pages come from {host}: {_reason(error)}" for host, error in errors.items()]
+        opened, usable = list(reached.values()), list(reached)
+        revision = opened[0].connection.peer_revision
+        count = 1 + len(usable) * lanes_for_each(len(usable), cores) if revision else _OLD_CONNECTIONS
         try:
-            for _ in range(CONNECTIONS + 1):
-                one = self._keep(socket.create_connection((self._address, port), limit.total_seconds()))
-                connection = EncryptedConnection(one, key, BATCH_BYTES, limit, dialled=True)
-                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+            while len(opened) < count:
+                opened.append(self._dial(usable[len(opened) % len(usable)]._replace(limit=limit), key, limit))
+            for number, one in enumerate(opened):
+                if revision:
+                    one.connection.send(_JOIN, _PLACE.pack(number, count))
+                threading.Thread(target=self._serve, args=[one], daemon=True).start()
         except OSError as error:
-            raise self.fail(error) from error
+            raise self.fail(error, usable[len(opened) % len(usable)].host) from error
 
-    def _serve(self, connection: EncryptedConnection) -> None:
+    def _dial(self, path: PagePath, key: bytes, limit: timedelta) -> _Dialled:
+        own = (path.own, 0) if path.own else None
+        link = self._keep(socket.create_connection((path.host, path.port), path.limit.total_seconds(), own))
+        connection = EncryptedConnection(link, key, BATCH_BYTES, limit, dialled=True, revision=_REVISION)
+        if connection.peer_revision:
+            link.settimeout(limit.total_seconds())
+            try:
+                connection.receive()
+            except TimeoutError as error:
+                raise TimeoutError("large packets don't arrive; compare the MTUs") from error
+            link.settimeout(None)
+        return _Dialled(path.host, connection)
+
+    def _serve(self, lane: _Dialled) -> None:
         decompressor = zstandard.ZstdDecompressor()
         try:
             while True:
-                kind, data = connection.receive()
+                kind, data = lane.connection.receive()
                 begun = time.monotonic()
                 if kind == _ZSTD:
                     if not 0 <= zstandard.frame_content_size(data) <= BATCH_BYTES:
@@ -259,6 +440,6 @@ class PageStreamReceiver(_StreamEnd):
                     data = memoryview(decompressor.decompress(data))
                 if kind != _PROBE:
                     self._take_in(data)
-                connection.send(_ACK, _HANDLING.pack(time.monotonic() - begun))
+                lane.connection.send(_ACK, _HANDLING.pack(time.monotonic() - begun))
         except Exception as error:
-            self._failed(self.fail(error))
+            self._failed(self.fail(error, lane.host))

@@ -8,7 +8,8 @@ import ctypes
 import errno
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -139,3 +140,16 @@ class PageSet:
             self.zeros.append(np.frombuffer(zeros.raw, np.uint64, len(addresses) - result.pages))
         count(len(addresses) * PAGE_SIZE, result.pages * PAGE_SIZE)
         return finish_page_batch(buffer, self.ns_pid, result.pages * PAGE_SIZE, result.runs)
+
+
+def interleaved(sets: Sequence[PageSet], count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
+    """Yield the batches of all sets in turn, so that all ranks are read and written at the same time. The
+    kernel locks each process's memory separately, and ranks lie on different NUMA nodes.
+
+    :param count: as for :meth:`PageSet.batches`.
+    """
+    turns = deque(pages.batches(count) for pages in sets)
+    while turns:
+        if batch := next(batches := turns.popleft(), None):
+            turns.append(batches)
+            yield batch

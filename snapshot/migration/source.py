@@ -30,7 +30,7 @@ from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
 from cw_snapshot.snapshot.migration import container_requirements, dirty_pages, requirements
-from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet
+from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, interleaved
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
 from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
 from cw_snapshot.snapshot.migration.dumps import FinalDump, PreCopyDump
@@ -346,7 +346,7 @@ class MigrationSource:
                 progress(done, total)
 
         if total:
-            self._sender.send(batch for pages in sets for batch in pages.batches(count))
+            self._sender.send(interleaved(sets, count))
 
     def _await(self, work: Future[_T]) -> _T:
         try:

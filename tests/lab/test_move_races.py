@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore, OpenMi
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.state import make_private_dir, write_json
+from cw_snapshot.lab import network
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from tests.engine import eventually
 from tests.lab.cluster import Cluster
@@ -84,3 +85,13 @@ def test_plans_and_remains(pair, engine):
     settled = engine.run("migrate", "job", "--settle", "--assume-dead", "gone", "--json")
     assert (settled.code, settled.json["code"]) == (10, "moved-tree-lost")
     jobs.save(replace(jobs.find("job"), nodes=["n1"]))
+
+
+def test_pages_take_the_interfaces_that_connect(engine, make_lab):
+    cluster = Cluster(engine, make_lab(nodes=2, nics=3), ())
+    engine.ok("run", "--job-id", "job", "--nodes", "n1", "--", "sleep", "1000")
+    move = ("migrate", "job", "--from", "n1", "--to", "n2", "--max-pause", "60s", "--json")
+    network.cut(cluster.lab.plan, source := cluster.lab.node("n1"), "eth2", silent=True)
+    assert not engine.ok(*move, "--plan", "--interface", "eth1", "--interface", "eth0").json["notes"]
+    notes = [note for note in engine.ok(*move).json["notes"] if "no pages come from" in note]
+    assert len(notes) == 1 and str(source.nics[2].ipv4.ip) in notes[0]

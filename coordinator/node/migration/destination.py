@@ -13,14 +13,16 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages.migration import MigrationCompleteResult
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.protocol.page_stream import PageStreamReceiver
+from cw_snapshot.coordinator.protocol.page_stream import PagePath, PageStreamReceiver
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, discard_incarnation, new_record
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, container_log, mark_arriving
 from cw_snapshot.coordinator.slurm_allocation import step_daemon
 from cw_snapshot.coordinator.state import make_private_dir, write_json
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.cost.calibration import cores
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import refusals
 from cw_snapshot.snapshot.migration import container_requirements
@@ -68,7 +70,7 @@ class DestinationParticipant(MigrationParticipant):
     def _footprint(self) -> Path:
         return self._context.store.folder(self._request.job) / FOOTPRINT_FILE
 
-    def _pre_copy(self) -> None:
+    def _pre_copy(self) -> JsonObject:
         request, new = self._request, self._request.addresses
         assert new is not None
         addresses = AddressMap(new.own, new.peers, new.endpoints)
@@ -80,11 +82,17 @@ class DestinationParticipant(MigrationParticipant):
         else:
             self._part = self._tree = self._new_target(addresses)
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
-        old_addresses.exempt_port(self._source["port"])
-        self._stream.connect(self._source["port"], request.link_key, deadlines.DIAL)
+        port, ports = self._source["port"], self._source.get("ports", {})
+        paths = self._source.get("paths", {}).items()
+        more = [PagePath(host, ports[host], own, deadlines.DIAL / 4) for host, own in paths if host in ports]
+        for one in {port, *(path.port for path in more)}:
+            old_addresses.exempt_port(one)
+        fewest = min(cores(), self._source.get("cores", 1))
+        self._stream.connect(port, request.link_key, deadlines.DIAL, more, fewest)
         if self._tree is not None:
             self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
+        return {"notes": self._stream.notes}
 
     def _check(self, addresses: AddressMap) -> None:
         request, required = self._request, self._source["outline"]

@@ -28,9 +28,11 @@ from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.page_stream import PageStreamSender
 from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
 from cw_snapshot.snapshot.cost import tree_size
+from cw_snapshot.snapshot.cost.calibration import cores
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
+from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
@@ -65,7 +67,8 @@ class SourceParticipant(MigrationParticipant):
             library_bytes=context.settings.library_copies,
             gpu=request.gpu,
         )
-        self._stream = PageStreamSender(request.link_host, request.link_key)
+        others = (min(own, key=lambda address: ":" in address) for own in netns.addresses().values())
+        self._stream = PageStreamSender(request.link_host, request.link_key, {*others} - {request.link_host})
 
     def _handlers(self) -> PhaseHandlers:
         return {
@@ -98,6 +101,8 @@ class SourceParticipant(MigrationParticipant):
             "record": cast(JobRecordJson, asdict(self._record)),
             "lease": lease_of(self._store, self._record),
             "port": self._stream.port,
+            "ports": self._stream.ports,
+            "cores": cores(),
             "processes": self._job.processes,
         }
 
@@ -147,6 +152,7 @@ class SourceParticipant(MigrationParticipant):
             "changed_bytes": stats["changed_bytes"],
             "ahead_pause_seconds": stats["ahead_pause_seconds"],
             "wire_bytes": self._stream.wire_bytes,
+            "notes": self._stream.notes,
         }
 
     def undo(self, error: BaseException | None = None) -> None:

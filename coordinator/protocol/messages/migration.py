@@ -43,6 +43,9 @@ class SourcePlanResult(TypedDict):
     lease: NotRequired[LeaseJson | None]
     port: int
     """The TCP port on which the source waits to send its pages."""
+    ports: NotRequired[dict[str, int]]
+    """The same for an address of each of its interfaces. Older agents listen on only one."""
+    cores: NotRequired[int]
     processes: int
     gpu_processes: NotRequired[int]
     gpu_bytes: NotRequired[int]
@@ -103,6 +106,10 @@ class PreCopyInput(SourcePlanResult):
 
     node: NotRequired[str]
     """The destination's own name in the cluster."""
+    paths: NotRequired[dict[str, str]]
+    """The source's further addresses from which to fetch pages, each with the destination's own address on
+    the interface of that name, if it has one.
+    """
     container: NotRequired[ContainerPart]
 
 

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.protocol import page_stream
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.coordinator.protocol.page_stream import (
+    MIN_LANES,
+    WINDOW,
     CompressionChooser,
+    PagePath,
     PageStreamError,
     PageStreamReceiver,
     PageStreamSender,
@@ -108,12 +114,74 @@ def test_frames_are_unreadable_and_neither_changed_nor_replayed(at, flip):
             two.receive()
 
 
-@pytest.mark.parametrize(("rate", "saved", "pays"), [(3e7, 0.6, True), (3e7, 0.05, False), (2e9, 0.6, False)])
-def test_compression_is_used_where_it_is_quicker(rate, saved, pays):
+@pytest.mark.parametrize(("rate", "saved", "times"), [(3e7, 0.6, 289), (3e7, 0.05, 10), (2e9, 0.6, 1)])
+def test_compression_is_used_where_it_is_quicker(rate, saved, times):
     pace, used = CompressionChooser(), 0
     for _ in range(320):
         if pace.should_compress():
             used += 1
-            pace.compressed(int(1e6 * saved), 1e6 / 4e8)
+            pace.compressed(10**6, int(1e6 * saved), 1e6 / 4e8)
         pace.sent(10**6, 1e6 / rate)
-    assert used > 280 if pays else used == 10
+    assert used == times
+
+
+def test_lanes_use_every_address_that_answers():
+    hosts, got = ["127.0.0.2", "127.0.0.3"], []
+    with (
+        closing(PageStreamSender(HOST, KEY, hosts)) as sender,
+        ThreadPoolExecutor(1) as aside,
+        socket.socket() as deaf,
+    ):
+        deaf.bind(("127.0.0.4", 0))
+        accepted = aside.submit(sender.accept, PATIENT)
+        more = [
+            PagePath(*where, "", PATIENT)
+            for where in (*((h, sender.ports[h]) for h in hosts), deaf.getsockname())
+        ]
+        receiver = PageStreamReceiver(HOST, lambda batch: got.append(together.wait(30)), lambda _: None)
+        together = threading.Barrier(9)
+        receiver.connect(sender.port, KEY, PATIENT, more, cores=9)
+        accepted.result()
+        assert receiver.notes == ["no pages come from 127.0.0.4: Connection refused"]
+        assert sorted(lane.address for lane in sender._lanes) == sorted(3 * [HOST, *hosts])
+        sender.send([pack(b"x")] * 9 * WINDOW)
+    assert len(got) == 9 * WINDOW
+
+
+def test_a_full_window_waits_for_the_destination_and_no_sooner(sender):
+    packed, go = threading.Semaphore(0), threading.Event()
+    join(sender, lambda _: go.wait())
+    with ThreadPoolExecutor(1) as aside:
+        pages = aside.submit(sender.send, [lambda _: packed.release() or 1] * 100)
+        try:
+            assert all(packed.acquire(timeout=30) for _ in range(MIN_LANES * WINDOW))
+            assert not packed.acquire(timeout=0.2)
+            for lane in sender._lanes:
+                assert not lane.link.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+        finally:
+            go.set()
+        pages.result()
+
+
+def test_a_destination_of_revision_0_gets_its_pages(sender):
+    with ThreadPoolExecutor(1) as aside, ExitStack() as links:
+        accepted = aside.submit(sender.accept, PATIENT)
+        dialled = [links.enter_context(socket.create_connection((HOST, sender.port))) for _ in range(7)]
+        old = {link: EncryptedConnection(link, KEY, BATCH_BYTES, PATIENT, dialled=True) for link in dialled}
+        accepted.result()
+        sent = aside.submit(sender.send, [pack(b"page")])
+        (link,), _, _ = select.select(dialled, [], [], 30)
+        assert old[link].receive() == (0, b"page")
+        old[link].send(3, bytes(8))
+        sent.result()
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(st.integers(0, 5), st.binary(max_size=8))
+def test_any_frame_in_place_of_a_join_gives_numbers_or_a_connection_error(kind, body):
+    frames = SimpleNamespace(receive=lambda: (kind, memoryview(body)))
+    if (kind, len(body)) == (page_stream._JOIN, 4):
+        assert len(page_stream._receive(frames, page_stream._JOIN, page_stream._PLACE)) == 2
+    else:
+        with pytest.raises(ConnectionError):
+            page_stream._receive(frames, page_stream._JOIN, page_stream._PLACE)
