@@ -128,6 +128,9 @@ def migrate_command(
 
 
 def _print_plan(report: MigrationReport) -> None:
+    if not report.trees:
+        click.echo(f"the pods of job {report.job} can be replaced; its pause is not known without them")
+        return
     click.echo(f"job {report.job} can migrate with a pause of about {report.predicted_pause_seconds:.1f} s")
     for t in report.trees:
         click.echo(

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.migration.containers import job_to_migrate
 from cw_snapshot.coordinator.migration.migrate import migrate
 from cw_snapshot.coordinator.migration.plan import MigrationReport, MigrationRequest
@@ -22,6 +23,7 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
+from cw_snapshot.coordinator.recovery.pod_migration import migrate_pods
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -75,6 +77,8 @@ def evacuate(
     if not alone and jobs.open_migration(job.id):
         job = current_record(jobs, job, site.cluster)
     request.check(job)
+    if namespace_of(job.owner):
+        return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
     if job.owner:
         return _into_standbys(request, how, site, progress)
     with _destinations(request, how, job, site, notes) as spares:

@@ -24,7 +24,7 @@ from cw_snapshot.lab import certificates
 T = TypeVar("T")
 
 PROGRAMS = Path(sys.prefix) / "kubernetes/bin"
-NODES = ("n1", "n2")
+NODES = ("n1", "n2", "n3")
 PAUSE = "localhost/pause:test"
 _API = "10.93.0.1"
 _CONTAINERD = """
@@ -89,6 +89,20 @@ class Kubernetes:
         """Set a node's only link `up` or `down`."""
         enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
         subprocess.run([*enter, "ip", "link", "set", node, state], env=self.environment, check=True)
+
+    @contextmanager
+    def powered_off(self, node: str) -> Iterator[None]:
+        """Cut a node's link and kill all its processes. Afterwards it boots again, with its files."""
+        self.link(node, "down")
+        cgroup = Path((self.folder / node / "cgroups").read_text().split()[0])
+        for pid in (cgroup / "cgroup.procs").read_text().split():
+            with suppress(OSError):
+                if b"node.sh" in Path(f"/proc/{pid}/cmdline").read_bytes():  # pid 1 of the node's namespace
+                    os.kill(int(pid), signal.SIGKILL)
+        try:
+            yield
+        finally:
+            (self.folder / node / "power-on").touch()
 
     @contextmanager
     def api_server_away(self) -> Iterator[None]:

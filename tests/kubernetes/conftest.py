@@ -35,9 +35,14 @@ def tenant(cluster: Kubernetes) -> Iterator[Callable[[str], Tenant]]:
         return made[-1]
 
     yield make
-    print(cluster.run("logs", "-n", "cw-snapshot", "ds/agent", "--all-pods", "--tail=20").stdout)
+    print(
+        cluster.run(
+            "logs", "-n", "cw-snapshot", "ds/agent", "--all-pods", "--all-containers", "--tail=30"
+        ).stdout
+    )
     for one in made:
         print(cluster.run("logs", "-n", one.name, "-l", "team", "--prefix").stdout)
         (one.data / "slow").unlink(missing_ok=True)
-        one.kubectl("delete", "jobs,pods", "--all", "--now", "--wait=false")
+        print(one.kubectl("get", "pods,events", "-o", "wide"))
+        one.kubectl("delete", "deployments,jobs,pods", "--all", "--now", "--wait=false")
     cluster.kubectl("uncordon", *NODES)

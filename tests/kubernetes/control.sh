@@ -23,16 +23,26 @@ common=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
 kube-controller-manager "${common[@]}" --root-ca-file pki/ca.pem --node-monitor-grace-period 10m &>controllers.log &
 kube-scheduler "${common[@]}" &>scheduler.log &
 
-for number in $(seq "$1"); do
-    ip netns add "n$number"
-    ip link add "n$number" type veth peer eth0 netns "n$number"
-    ip link set "n$number" master switch up
-    ip route add "10.92.$number.0/24" via "10.91.0.$number"
+# boot NUMBER NODES: run a node until it is killed.
+boot() {
+    ip netns add "n$1"
+    ip link add "n$1" address "02:00:00:00:00:0$1" type veth peer eth0 address "02:00:00:00:01:0$1" netns "n$1"
+    ip link set "n$1" master switch up
     (
-        cd "n$number"
+        cd "n$1"
         while read -r cgroup; do echo 0 >"$cgroup/cgroup.procs"; done <cgroups
-        exec nsenter --net="/run/netns/n$number" unshare --pid --fork --mount-proc --uts --ipc --cgroup \
-            setsid bash "$(dirname "$0")/node.sh" "$number" "$1"
-    ) &
+        exec nsenter --net="/run/netns/n$1" unshare --pid --fork --mount-proc --uts --ipc --cgroup \
+            setsid bash "$(dirname "$0")/node.sh" "$1" "$2"
+    ) || true
+    ip link delete "n$1"
+    ip netns delete "n$1"
+}
+
+for number in $(seq "$1"); do
+    ip route add "10.92.$number.0/24" via "10.91.0.$number"
+    while true; do
+        boot "$number" "$1"
+        until rm "n$number/power-on" 2>/dev/null; do sleep 1; done
+    done &
 done
 wait

@@ -11,11 +11,13 @@ from typing import Any
 
 import yaml
 
+from tests.coordinator.policy.test_health_issues import build_nvml
 from tests.kubernetes import images
-from tests.kubernetes.cluster import Kubernetes, until
+from tests.kubernetes.cluster import NODES, Kubernetes, until
 
 DEPLOY = images.CHECKOUT / "deploy/kubernetes"
-STEPS = 300
+STEPS = 600
+_SENSORS = "/var/lib/cw-snapshot/sensors"
 _POLICY = """\
 version: 1
 policies:
@@ -27,6 +29,10 @@ policies:
     selector: {scheduler: kubernetes, namespace: "evict*"}
     triggers: [on_eviction]
     after_notice: stop
+  - name: healing
+    selector: {scheduler: kubernetes, namespace: "healing*"}
+    triggers: [on_drain]
+    migrate: {on: [drain, gpu], every: 2s, per_hour: 9, cool_down: 5s, drain_source: true}
   - name: scheduled
     selector: {scheduler: kubernetes, namespace: "scheduled*"}
     schedule: {every: 10s}
@@ -56,6 +62,11 @@ def host_folders(paths: list[str]) -> tuple[list[Any], list[Any]]:
     return volumes, mounts
 
 
+def sensors(cluster: Kubernetes, node: str) -> Path:
+    """The folder of a node's stand-in for NVML; see tests/coordinator/policy/fake_nvml.c."""
+    return cluster.folder / node / _SENSORS[1:]
+
+
 def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
     """Install or update the agents, and wait for them.
 
@@ -69,6 +80,13 @@ def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
         subprocess.run(openssl, cwd=overlay, check=True, capture_output=True)
         init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]
         subprocess.run(init, check=True)
+        for node in NODES:
+            sensors(cluster, node).parent.mkdir(0o700)
+            sensors(cluster, node).mkdir()
+            nvml = build_nvml(sensors(cluster, node))
+        (overlay / "nvml.env").write_text(
+            f"FAKE_NVML={_SENSORS}\nCW_SNAPSHOT_LIBNVML={_SENSORS}/{nvml.name}\n"
+        )
     (overlay / "policy.yaml").write_text(_POLICY)
     volumes, mounts = host_folders([*images.AGENT_MOUNTS, str(repository)])
     pod = {
@@ -82,14 +100,14 @@ def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
         pod["containers"][2]["args"] = peers
     ours = {"namespace": "cw-snapshot"}
     patch = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "agent", **ours}}
-    spec = {"template": {"spec": pod}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    spec = {"template": {"spec": pod}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}}}
     settings = [f"CW_SNAPSHOT_REPOSITORY={repository}", "CW_SNAPSHOT_MAX_PAUSE=60s"]
     kustomization = {
         "resources": [os.path.relpath(DEPLOY / "base", overlay)],
         "components": [os.path.relpath(DEPLOY / name, overlay) for name in components],
         "images": [{"name": "localhost/cw-snapshot", "newTag": images.TAG}],
         "configMapGenerator": [
-            {"name": "settings", "behavior": "merge", "literals": settings, **ours},
+            {"name": "settings", "behavior": "merge", "literals": settings, "envs": ["nvml.env"], **ours},
             {"name": "policy", "behavior": "replace", "files": ["policy.yaml"], **ours},
         ],
         "secretGenerator": [{"name": "authority", "files": ["tls.crt", "tls.key"], **ours}],
@@ -104,11 +122,15 @@ def wait_for_agents(cluster: Kubernetes) -> None:
     cluster.kubectl("rollout", "status", "-n", "cw-snapshot", "daemonset/agent", "--timeout=240s")
 
 
-def on_node(cluster: Kubernetes, node: str, *words: str) -> str:
-    """Run cw-snapshot in a node's agent."""
+def in_agent(cluster: Kubernetes, node: str, *words: str) -> list[str | Path]:
+    """The arguments with which kubectl runs cw-snapshot in a node's agent."""
     pod = next(p["metadata"]["name"] for p in cluster.pods("cw-snapshot") if p["spec"]["nodeName"] == node)
     program = "cw-snapshot" if images.RELEASED else images.CHECKOUT / ".venv/bin/cw-snapshot"
-    return cluster.kubectl("exec", "-n", "cw-snapshot", pod, "--", program, *words)
+    return ["exec", "-n", "cw-snapshot", pod, "--", program, *words]
+
+
+def on_node(cluster: Kubernetes, node: str, *words: str) -> str:
+    return cluster.kubectl(*in_agent(cluster, node, *words))
 
 
 class Tenant:
@@ -130,11 +152,12 @@ class Tenant:
 
     def example(self, file: str) -> Any:
         """The example Job, or the Job that JobSet's controller makes of the example JobSet."""
-        shipped = yaml.safe_load((DEPLOY / "examples" / file).read_text())
+        shipped = next(yaml.safe_load_all((DEPLOY / "examples" / file).read_text()))
         spec = shipped["spec"]
         if shipped["kind"] == "JobSet":
             spec = spec["replicatedJobs"][0]["template"]["spec"]
         container = spec["template"]["spec"]["containers"][0]
+        container["command"] = [word for word in container["command"] if word != "--gpu"]
         container["args"] = ["sh", "-c", _TRAIN]
         container["env"] = [
             {"name": "WORLD_SIZE", "value": str(spec.get("completions", 1))},
@@ -144,15 +167,19 @@ class Tenant:
         metadata = {**shipped["metadata"], "namespace": self.name}
         return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}
 
+    def all_pods(self) -> list[Any]:
+        """The pods of the training, without spares."""
+        return [pod for pod in self.cluster.pods(self.name) if "team" in pod["metadata"]["labels"]]
+
     def pods(self, phase: str) -> list[Any]:
-        return [pod for pod in self.cluster.pods(self.name) if pod["status"]["phase"] == phase]
+        return [pod for pod in self.all_pods() if pod["status"]["phase"] == phase]
 
     def training(self, count: int = 1, after: list[Any] | None = None) -> list[Any]:
         """Wait until `count` pods other than `after` make steps; returns them."""
         old = {name_of(pod) for pod in after or []}
 
         def new() -> list[Any]:
-            pods = [pod for pod in self.cluster.pods(self.name) if name_of(pod) not in old]
+            pods = [pod for pod in self.all_pods() if name_of(pod) not in old]
             for pod in pods:
                 assert pod["status"]["phase"] != "Failed", self.kubectl("logs", name_of(pod))
             return pods if [pod["status"]["phase"] for pod in pods] == ["Running"] * count else []

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.cluster_store.kubernetes.objects import object_name
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.kernel import procfs
 from tests.kubernetes import images
-from tests.kubernetes.cluster import NODES, Kubernetes, until
+from tests.kubernetes.cluster import Kubernetes, until
 from tests.kubernetes.deployment import (
     STEPS,
     Tenant,
@@ -238,7 +238,8 @@ def test_two_pods_outlast_the_upgrade_to_a_store_and_its_outage(
     first = team.training(2)
     assert stored(cluster, f"pods/{name}.json") is None
     deploy(cluster)
-    assert until("it is adopted", lambda: stored(cluster, f"pods/{name}.json"))["nodes"] == list(NODES)
+    adopted = until("it is adopted", lambda: stored(cluster, f"pods/{name}.json"))
+    assert adopted["nodes"] == sorted(map(node_of, first))
     assert name in on_node(cluster, node_of(first[1]), "ps"), "rank 1's node knows the job too"
 
     pids = [cluster.pids(pod, "train") for pod in first]

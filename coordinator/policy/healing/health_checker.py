@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
@@ -111,8 +112,16 @@ class HealthChecker:
         return self._jobs.find(job)
 
     def has_snapshot(self, job: ClusterJob) -> bool:
-        """Return whether this incarnation of a job came from a snapshot, or this machine has taken it."""
-        return bool(job.restored_from or last_snapshot(self._settings.state_dir, job.id, job.started))
+        """Return whether this incarnation of a job came from a snapshot, or has been taken. A pod's job
+        is taken on its own node, so the cluster's store is asked too.
+        """
+        if job.restored_from or last_snapshot(self._settings.state_dir, job.id, job.started):
+            return True
+        shared = SharedOperations.of(self._settings)
+        own = [one for one in (shared.all().values() if shared else ()) if one["job"] == job.id]
+        return any(
+            one["kind"] == "take" and one.get("snapshot") and one["begun"] >= job.started for one in own
+        )
 
     def mark_unfinished(self, job: ClusterJob) -> None:
         """Note in a failed job's record that a migration has left it so. `recover` then restores it."""

@@ -5,9 +5,10 @@ It runs `migrate --or-restart`. `decisions.nodes_to_migrate_from` applies the li
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
@@ -17,6 +18,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT
 
 _REASON = "sick node"
+_NEW_POD = "a new pod"
 _LOCK_WAIT_ALERT = 600.0
 """How many seconds a migration waits for the job's lock before an alert is sent."""
 
@@ -65,6 +67,12 @@ class AutoMigration:
         self._poll_at = supervisor.ticks + rules.every.total_seconds()
         nodes = list(dict.fromkeys(job.nodes))
         found = await supervisor.check_health(job, nodes, rules)
+        if "drain" in rules.on and supervisor.shared.pods:
+            found.issues += [
+                HealthIssue(node, "drain", f"Kubernetes drains it: {taint}")
+                for node, taint in sorted(supervisor.shared.pods.drained(job.id).items())
+                if node in nodes
+            ]
         supervisor.issues = [*found.issues, *await self._straggler_issues(job, rules)]
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
@@ -73,7 +81,8 @@ class AutoMigration:
             await self._handle_issues(job, rules)
         elif supervisor.ticks - self._sick_at > rules.window.total_seconds():  # a flapping sensor is no news
             supervisor.reset_log_topics("issues", _REASON)
-        await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
+        if not namespace_of(job.owner):
+            await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
         if supervisor.whole:
             blind = "".join(f"; warning: {problem}" for problem in found.problems)
             supervisor.log_once("sensors", f"examining its nodes for {', '.join(rules.on)}{blind}")
@@ -108,6 +117,8 @@ class AutoMigration:
         blocker: Blocker | None
         if isinstance(sources, Blocker):
             blocker = sources
+        elif namespace_of(job.owner):
+            blocker = await self._migrate_pods(job, sources, rules)
         else:
             spares, blocker = await supervisor.choose_spares(job, len(sources))
             if (
@@ -125,6 +136,19 @@ class AutoMigration:
         if blocker:
             supervisor.alert(_REASON, "not migrated", blocker, evidence)
 
+    async def _migrate_pods(
+        self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
+    ) -> Blocker | None:
+        """Migrate to wherever Kubernetes places the new pods. Pods can't be stopped and restored instead."""
+        supervisor = self._supervisor
+        if supervisor.rules.gpu and not rules.live_gpu:
+            fix = "set `migrate.live_gpu`, or use `triggers: [on_drain]` with `after_notice: stop`"
+            return Blocker("pod-gpus", f"pods with GPUs can only migrate live. Fix: {fix}")
+        if not (supervisor.open and supervisor.whole):
+            return None
+        with supervisor.reserve(()):
+            return await self._migrate(job, dict.fromkeys(sources, _NEW_POD), rules)
+
     def _wait_for_lock(self) -> Blocker | None:
         supervisor, self._waits = self._supervisor, True
         if supervisor.queued_at is None:
@@ -141,16 +165,9 @@ class AutoMigration:
         supervisor, before = self._supervisor, self._supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in spares]
         evidence = [str(issue) for issue in issues]
-        words = [
-            "migrate",
-            job.id,
-            "--from",
-            ",".join(spares),
-            "--to",
-            ",".join(spares.values()),
-            "--if-idle",
-            "--or-restart",
-        ]
+        words = ["migrate", job.id, "--from", ",".join(spares)]
+        words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values()), "--if-idle"]
+        words += ["--or-restart"]
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
         if rules.live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT

@@ -13,6 +13,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.model import RecoverConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
@@ -172,7 +173,7 @@ class AutoRecovery:
         A failure on nodes that all answer would otherwise count as the job's own end.
         """
         supervisor, moves = self._supervisor, self._supervisor.rules.migrate
-        if not (moves and moves.live_gpu):
+        if not (moves and moves.live_gpu) or namespace_of(job.owner):  # the next pods restore it
             return False
         supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
         await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
@@ -186,8 +187,10 @@ class AutoRecovery:
         recovered even if its policy does not ask for recovery.
         """
         supervisor, rules = self._supervisor, self._supervisor.rules.recover
-        if liveness.lost and (
-            rules or job.leaving or not await supervisor.in_thread(supervisor.checker.silent_nodes, job)
+        if (
+            liveness.lost
+            and not namespace_of(job.owner)
+            and (rules or job.leaving or not await supervisor.in_thread(supervisor.checker.silent_nodes, job))
         ):
             return rules or RecoverConfig()
         # The command of a runner that was killed may still be at work.

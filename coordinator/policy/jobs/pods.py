@@ -8,14 +8,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pods import CORDON, PodInfo, drain_taints
+from cw_snapshot.coordinator.kubernetes.pods import (
+    CORDON,
+    MIGRATING,
+    POD_LABEL,
+    PodInfo,
+    drain_taints,
+    pod_path,
+)
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.errors import CwError
 
-_POD = "kubernetes.pod"
-"""The key of the label in a job's record whose value is the name of the job's pod, or of its first pod if it
-has several.
-"""
 _NODES_PER_POLL = 32
 """How many Node objects one poll fetches from the Kubernetes API, to see their taints. The server can't
 select nodes by taint, and a large cluster's node list has tens of megabytes, so the jobs' nodes are read one
@@ -66,6 +69,7 @@ class PodTracker:
             "/api/v1/nodes",
             lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
             fieldSelector="spec.unschedulable=true",
+            labelSelector=f"!{MIGRATING}",  # such a cordon asks no other job to leave
         )
         self._cordoned = cordoned or set()
         if failed:
@@ -88,16 +92,20 @@ class PodTracker:
         if pod is None:
             return job
         notices = {"on_eviction"} if pod.deleted else set()
-        nodes = self._nodes(job)
-        drains = {taint for node in nodes for taint in self._drains.get(node, ())}
-        if self._cordoned & nodes:
-            drains.add(CORDON)
-        # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
-        if drains - pod.tolerated:
+        if self.drained(job):
             notices.add("on_drain")
         return replace(job, pod=pod, notices=frozenset(notices))
 
+    def drained(self, job: RunningJob) -> dict[str, str]:
+        """Return the job's nodes that were being drained at the last poll, each with a taint that says so."""
+        # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
+        tolerated = pod.tolerated if (pod := self._pods.get(_path(job))) else frozenset()
+        return {node: min(taints) for node in self._nodes(job) if (taints := self._taints(node) - tolerated)}
+
+    def _taints(self, node: str) -> set[str]:
+        return {*self._drains.get(node, ()), *([CORDON] if node in self._cordoned else ())}
+
 
 def _path(job: RunningJob) -> str:
-    name = job.labels.get(_POD)
-    return f"/api/v1/namespaces/{job.namespace}/pods/{name}" if job.namespace and name else ""
+    name = job.labels.get(POD_LABEL)
+    return pod_path(job.namespace, name) if job.namespace and name else ""

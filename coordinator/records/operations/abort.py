@@ -297,3 +297,11 @@ def _await(folder: Path, command: int) -> None:
             ended = time.monotonic()
         if ended is not None and time.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
             return
+
+
+def request_abort_of_migrations(settings: Settings, job: str) -> None:
+    """Ask a job's running migration to abort, through the cluster's store, and don't wait for that."""
+    if shared := SharedOperations.of(settings):
+        for name, record in shared.all().items():
+            if record["kind"] == "migrate" and _is_running_take_or_migration(record, job):
+                shared.request_abort(name)

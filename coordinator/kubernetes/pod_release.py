@@ -1,0 +1,146 @@
+"""Has a Job make a second pod of one index, by cordoning the first pod's node and taking that pod out of the
+Job; and undoes both. See docs/internals/pods.md.
+
+Each change is one request, which also marks its object with the job's id. So whoever is killed, the marks
+tell what is left to do.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
+from cw_snapshot.coordinator.kubernetes.pods import MIGRATING, pod_path, true_conditions
+
+CONTROLLER = "batch.kubernetes.io/controller-uid"
+"""The label by which a Job selects its pods."""
+INDEX = "batch.kubernetes.io/job-completion-index"
+_CORDONED_BECAUSE = "cw-snapshot/cordoned-because"
+
+
+def _job_reference(pod: Any) -> Any:
+    owners = pod["metadata"].get("ownerReferences", ())
+    return next((one for one in owners if (one["apiVersion"], one["kind"]) == ("batch/v1", "Job")), None)
+
+
+def job_of(api: KubernetesApi, pod: Any) -> Any:
+    """Return the batch/v1 Job that owns a pod, also a released one; None if there is none."""
+    if (owner := _job_reference(pod)) is None:
+        return None
+    path = f"/apis/batch/v1/namespaces/{pod['metadata']['namespace']}/jobs/{owner['name']}"
+    job = api.get(path, dict, cached=False)
+    return job if job and job["metadata"]["uid"] == owner["uid"] else None
+
+
+def _mark(note: str | None) -> dict[str, Any]:
+    """Return the metadata of a patch that marks an object; with None, of one that removes the mark."""
+    return {"labels": {MIGRATING: note and "true"}, "annotations": {MIGRATING: note}}
+
+
+def _items(api: KubernetesApi, path: str, selector: str, *, cached: bool = False) -> list[Any]:
+    return api.get(path, lambda found: list(found["items"]), cached=cached, labelSelector=selector) or []
+
+
+@dataclass(frozen=True, slots=True)
+class ReleasedPod:
+    """A running pod that its Job does not count as its own."""
+
+    api: KubernetesApi
+    pod: Any
+    """The core/v1 Pod, as it was last read."""
+    job: str
+    """The id of our job, of which the pod runs the tree with the number `tree`."""
+    tree: int
+
+    @classmethod
+    def release(cls, api: KubernetesApi, pod: Any, job: str, tree: int) -> ReleasedPod:
+        """Take a pod out of its Job, which then makes another and counts no failure.
+
+        The Job stays an owner, though not the controller. So deleting the Job still deletes the pod.
+        """
+        released, metadata = cls(api, pod, job, tree), _mark(json.dumps({"job": job, "tree": tree}))
+        metadata["labels"][CONTROLLER] = None
+        owners = [{**owner, "controller": False} for owner in pod["metadata"]["ownerReferences"]]
+        released._patch({**metadata, "ownerReferences": owners})
+        return released
+
+    @classmethod
+    def find(cls, api: KubernetesApi, namespace: str = "", *, cached: bool = False) -> list[ReleasedPod]:
+        """Return those of a namespace, or of all, unless they are being deleted. Whoever may edit a pod can
+        forge its mark.
+        """
+        found = []
+        for pod in _items(
+            api, pod_path(namespace) if namespace else "/api/v1/pods", MIGRATING, cached=cached
+        ):
+            with suppress(LookupError, TypeError, ValueError, OverflowError, RecursionError):
+                note = json.loads(pod["metadata"]["annotations"][MIGRATING])
+                if _job_reference(pod) and not pod["metadata"].get("deletionTimestamp"):
+                    found.append(cls(api, pod, str(note["job"]), int(note["tree"])))
+        return found
+
+    @property
+    def name(self) -> str:
+        return str(self.pod["metadata"]["name"])
+
+    @property
+    def namespace(self) -> str:
+        return str(self.pod["metadata"]["namespace"])
+
+    @property
+    def node(self) -> str:
+        return str(self.pod["spec"].get("nodeName", ""))
+
+    def successors(self) -> list[Any]:
+        """Return the Job's pods that have this one's index, oldest first."""
+        index = self.pod["metadata"]["labels"][INDEX]
+        selector = f"{CONTROLLER}={_job_reference(self.pod)['uid']},{INDEX}={index}"
+        pods = _items(self.api, pod_path(self.namespace), selector)
+        return sorted(pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"]))
+
+    def put_back(self) -> None:
+        """Return the pod to its Job. That adopts it, and deletes the younger pod of the index without
+        counting a failure. A Job that has ended adopts nothing, and would have deleted the pod.
+        """
+        job = job_of(self.api, self.pod)
+        if job is None or true_conditions(job) & {"Failed", "Complete"}:
+            self.delete()
+        else:
+            metadata = _mark(None)
+            metadata["labels"][CONTROLLER] = job["metadata"]["uid"]
+            self._patch(metadata)
+
+    def delete(self) -> None:
+        same = {"preconditions": {"uid": self.pod["metadata"]["uid"]}}
+        self.api.change("DELETE", pod_path(self.namespace, self.name), same)
+
+    def _patch(self, metadata: dict[str, Any]) -> None:
+        same = {"uid": self.pod["metadata"]["uid"]}
+        self.api.change("PATCH", pod_path(self.namespace, self.name), {"metadata": metadata | same})
+
+
+def cordon(api: KubernetesApi, node: str, job: str) -> None:
+    """Cordon a node for the duration of a job's migration, unless it is cordoned already."""
+    path = f"/api/v1/nodes/{node}"
+    if not api.get(path, lambda found: found["spec"].get("unschedulable"), cached=False):
+        api.change("PATCH", path, {"metadata": _mark(job), "spec": {"unschedulable": True}})
+
+
+def cordon_for_good(api: KubernetesApi, node: str, reason: str) -> None:
+    """Cordon a node until somebody runs `kubectl uncordon`."""
+    metadata = _mark(None)
+    metadata["annotations"][_CORDONED_BECAUSE] = reason
+    api.change("PATCH", f"/api/v1/nodes/{node}", {"metadata": metadata, "spec": {"unschedulable": True}})
+
+
+def cordoned_nodes(api: KubernetesApi, *, cached: bool = False) -> dict[str, str]:
+    """Return the id of the job for which each node has been cordoned by :func:`cordon`."""
+    marked = (node["metadata"] for node in _items(api, "/api/v1/nodes", MIGRATING, cached=cached))
+    return {node["name"]: node.get("annotations", {}).get(MIGRATING, "") for node in marked}
+
+
+def uncordon(api: KubernetesApi, node: str) -> None:
+    api.change("PATCH", f"/api/v1/nodes/{node}", {"metadata": _mark(None), "spec": {"unschedulable": None}})

@@ -1,0 +1,75 @@
+"""What healing needs of Kubernetes: the state of the jobs' pods, Events on them, and the cleanup after a
+migration whose command has died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster_store.opening import kubernetes_api
+from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod, cordoned_nodes
+from cw_snapshot.coordinator.kubernetes.pods import POD_LABEL
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+
+_SWEEP_INTERVAL = timedelta(seconds=10)
+
+
+class PodHealing:
+    """The jobs in pods that this runner heals."""
+
+    def __init__(self, settings: Settings, log: Callable[[str], None]) -> None:
+        self._settings, self._log, self._tracker = settings, log, PodTracker()
+        self._jobs: dict[str, RunningJob] = {}
+        self._logged: set[str] = set()
+
+    def annotate(self, jobs: Sequence[RunningJob]) -> list[RunningJob]:
+        """Return the jobs with their pods' descriptions, by which policies select them. Blocks."""
+        jobs = self._tracker.annotate(jobs, lambda _: None)  # the runner's poll reports the errors
+        self._jobs = {job.id: job for job in jobs if job.namespace}
+        return jobs
+
+    def drained(self, job: str) -> dict[str, str]:
+        """Return the job's nodes that Kubernetes is draining, each with the taint that says so."""
+        return self._tracker.drained(known) if (known := self._jobs.get(job)) else {}
+
+    def report_obstacle(self, job: RunningJob | str, text: str) -> None:
+        """Post in the background, on a job's first pod if it has one, why it can't be healed."""
+        known = self._jobs.get(job) if isinstance(job, str) else job
+        if known is None or not known.namespace:
+            return
+
+        def post() -> None:
+            with suppress(CwError):
+                api, pod = kubernetes_api(self._settings), known.labels.get(POD_LABEL, "")
+                post_event(api, known.namespace, pod, EventReason.CANNOT_HEAL, text)
+
+        asyncio.get_running_loop().run_in_executor(None, post)
+
+    async def sweep(self, leads: Callable[[], bool]) -> None:
+        """Until cancelled, settle the pods and nodes that dead commands have left, whatever the policies."""
+        while self._settings.cluster is not None:
+            if leads():
+                with suppress(CwError):  # the server is away, or the rights to migrate pods are not installed
+                    await asyncio.to_thread(self._settle_abandoned)
+            await asyncio.sleep(_SWEEP_INTERVAL.total_seconds())
+
+    def _settle_abandoned(self) -> None:
+        if (api := kubernetes_api(self._settings)) is None:
+            return
+        jobs = {pod.job for pod in ReleasedPod.find(api, cached=True)}
+        jobs |= set(cordoned_nodes(api, cached=True).values())
+        lines: list[str] = []
+        if jobs:
+            from cw_snapshot.coordinator.recovery.pod_migration import settle_abandoned  # it imports gRPC
+
+            settle_abandoned(self._settings, sorted(jobs), lines.append)
+        for line in sorted(set(lines) - self._logged):
+            self._log(line)
+        self._logged = set(lines)

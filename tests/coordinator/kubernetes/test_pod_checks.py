@@ -1,0 +1,43 @@
+"""Which pods can't be migrated. tests/kubernetes migrates the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
+from cw_snapshot.coordinator.kubernetes.pod_checks import pod_refusals
+from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
+
+
+@pytest.mark.parametrize(
+    ("change", "code"),
+    [
+        (lambda pod, job, claim: None, None),
+        (lambda pod, job, claim: claim.update(accessModes=["ReadWriteOnce"]), "pod-volume"),
+        (lambda pod, job, claim: pod["spec"]["volumes"].append({"name": "d", "iscsi": {}}), "pod-volume"),
+        (lambda pod, job, claim: job["spec"].update(completionMode="NonIndexed"), "pod-owner"),
+        (lambda pod, job, claim: job["spec"].update(selector={"matchLabels": {"a": "b"}}), "pod-owner"),
+        (lambda pod, job, claim: job["metadata"].update(uid="a later Job"), "pod-owner"),
+        (lambda pod, job, claim: pod["metadata"]["ownerReferences"][0].update(kind="Set"), "pod-owner"),
+        (lambda pod, job, claim: pod["metadata"].update(deletionTimestamp="now"), "pod-deleted"),
+        (lambda pod, job, claim: pod["status"].clear(), "pod-not-ready"),
+    ],
+)
+def test_refusals(
+    api: KubernetesApi, answers: dict[str, Any], change: Callable[..., None], code: str
+) -> None:
+    owner = {"apiVersion": "batch/v1", "kind": "Job", "name": "big", "uid": "1"}
+    pod = {
+        "metadata": {"name": "big-0", "namespace": "nlp", "labels": {INDEX: "0"}, "ownerReferences": [owner]},
+        "spec": {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+    }
+    spec = {"completionMode": "Indexed", "selector": {"matchLabels": {CONTROLLER: "1"}}}
+    job, claim = {"metadata": {"uid": "1"}, "spec": spec}, {"accessModes": ["ReadWriteMany"]}
+    change(pod, job, claim)
+    answers["/apis/batch/v1/namespaces/nlp/jobs/big"] = job
+    answers["/api/v1/namespaces/nlp/persistentvolumeclaims/data"] = {"spec": claim}
+    assert [finding.code for finding in pod_refusals(api, pod)] == [code] * bool(code)
