@@ -328,6 +328,9 @@ class PolicyRunner:
                     log(f"{job.id}: warning: {obstacle}")
                 with isolate_job_errors(job.id, log):
                     self._load_state(job.id, shared if shared and job.shared else own, now)
+                    for obstacle in obstacles[job.id]:
+                        if self.deps.healer and obstacle not in self._job_states[job.id].stats.obstacles:
+                            self.deps.healer.pods.report_obstacle(job, f"{job.id}: {obstacle}")
                     tasks = self._tasks_of(job, rules, now)
                     schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
                     for task, one in tasks.items():

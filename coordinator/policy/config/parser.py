@@ -114,10 +114,10 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
             yield ("policies", index, "migrate"), "live_gpu needs `gpu: true`, and a schedule for snapshots"
         if policy.spares and on_loss != "recover" and not moves:
             yield ("policies", index, "spares"), "does nothing without `on_node_loss: recover` or `migrate`"
-        if policy.selector.scheduler == "kubernetes" and (policy.on_node_loss == "recover" or policy.migrate):
+        if policy.selector.scheduler == "kubernetes" and policy.on_node_loss == "recover":
             yield (
                 ("policies", index),
-                "Kubernetes replaces pods itself; use the triggers on_drain and on_eviction",
+                "Kubernetes replaces pods itself; `cw-standby --stay` rolls the others back",
             )
 
 

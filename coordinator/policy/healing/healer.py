@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, as
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import HOUR, HealingState
 from cw_snapshot.coordinator.policy.healing.migration import AutoMigration
+from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.supervisor import (
@@ -47,6 +48,7 @@ class Healer:
 
     def __init__(self, settings: Settings, shared: HealingContext, election: Election | None = None) -> None:
         self._settings, self._shared, self._election = settings, shared, election
+        self.pods = shared.pods = PodHealing(settings, shared.log)
         self._woken, self._recent = asyncio.Event(), RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
@@ -92,6 +94,7 @@ class Healer:
         second cancellation aborts them.
         """
         self._shared.on_healed = on_healed
+        sweep = asyncio.create_task(self.pods.sweep(lambda: bool(self._election and self._election.leads)))
         try:
             while True:
                 self._woken.clear()
@@ -102,6 +105,7 @@ class Healer:
                     async with asyncio.timeout(_LIST_INTERVAL.total_seconds()):
                         await self._woken.wait()
         finally:
+            sweep.cancel()
             for supervisor in self._shared.supervisors.values():
                 supervisor.open = False
             await asyncio.gather(*self._tasks)
@@ -124,7 +128,7 @@ class Healer:
     async def _update_supervisors(self) -> None:
         assert self._policy is not None
         (document, executor), supervisors = self._policy, self._shared.supervisors
-        wanted, listed, term = {}, {}, self._shared.state_store.documents.term
+        wanted, listed, term = dict[str, JobRules](), {}, self._shared.state_store.documents.term
         if self._left is None:
             saved = await asyncio.to_thread(self._shared.state_store.load_all, self._shared.now())
             self._left = {job for job, state in saved.items() if state != _unsupervised(state)}
@@ -138,7 +142,12 @@ class Healer:
             if any(bool(job.shared) != bool(term) for job in jobs):
                 return  # the election has yet to see that the cluster file has gained or lost its store
             listed = {job.id: job.shared for job in jobs}
-            wanted = {job: rules for job, rules in assign_rules(document, jobs).items() if rules.heals_jobs}
+            if in_pods := {job.id for job in jobs if job.namespace}:
+                jobs = await asyncio.to_thread(self.pods.annotate, jobs)
+            for job, rules in assign_rules(document, jobs).items():
+                # Kubernetes replaces a lost pod, and the standbys restore the job.
+                if (own := replace(rules, recover=None) if job in in_pods else rules).heals_jobs:
+                    wanted[job] = own
         for job in supervisors.keys() - wanted.keys():
             supervisors[job].open = False
         for job, rules in wanted.items():

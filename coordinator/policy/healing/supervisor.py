@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     issues_from_command,
     misspelled_node_warnings,
 )
+from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -70,6 +71,7 @@ class HealingContext:
     log: Callable[[str], None]
     now: Callable[[], Instant] = Instant.now
     on_healed: Callable[[], None] = lambda: None
+    pods: PodHealing | None = None
     supervisors: dict[str, JobSupervisor] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
     """The spare nodes that a recovery or migration in progress is about to use."""
@@ -218,7 +220,8 @@ class JobSupervisor:
         """
         obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
         line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
-        new = self.log_once(topic, line, blocker.code)
+        if (new := self.log_once(topic, line, blocker.code)) and self.shared.pods:
+            self.shared.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
             self.save_state(self.state)

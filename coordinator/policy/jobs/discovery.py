@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
@@ -86,8 +87,8 @@ def running_jobs(
 def healable_jobs(
     settings: Settings, over: EndedJobs, watched: Collection[str] = (), recent: RecentRecords | None = None
 ) -> list[RunningJob]:
-    """Return the jobs that a policy could recover or migrate: those that were started on a cluster's nodes,
-    not in pods, and may be running. Asks no node.
+    """Return the jobs that a policy could recover or migrate: those that were started on a cluster's nodes
+    or in several containers, and may be running. Asks no node.
 
     The newest come first, since they most likely run.
 
@@ -105,20 +106,11 @@ def healable_jobs(
     movable = []
     for job in sorted(known, key=lambda job: job.started, reverse=True):
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
-            if not job.stopped and over.get(job.id) != job and not _namespace(job.owner):
+            if not job.stopped and over.get(job.id) != job:
+                found = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
                 shared = job if jobs.shared else None
-                movable.append(
-                    sanitize_job(RunningJob(job.id, job.incarnation, 0.0, job.labels, shared=shared))
-                )
+                movable.append(sanitize_job(replace(found, namespace=namespace_of(job.owner), shared=shared)))
     return movable
-
-
-def _namespace(owner: str) -> str:
-    """Return the Kubernetes namespace in a job's owner (`kubernetes:NAME`), or "". It is not read from the
-    job's labels, since a job can set those to anything.
-    """
-    kind, _, name = owner.partition(":")
-    return name if kind == "kubernetes" else ""
 
 
 def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
@@ -128,7 +120,7 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
             with isolate_job_errors(record.id, log):
                 begun = record.init_starttime / _TICKS  # since boot, see proc(5)
                 job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
-                job = replace(job, namespace=_namespace(record.owner), owner=owner_of(record))
+                job = replace(job, namespace=namespace_of(record.owner), owner=owner_of(record))
                 yield sanitize_job(replace(job, in_container=bool(record.standby)))
 
 
@@ -141,10 +133,10 @@ def _shared_records(
     :param own: the ids of the jobs that run on this machine alone.
     """
     first_trees = [view.record for view in tree_store(settings.state_dir, 0).all_running(log)]
-    in_pods = [tree.id for tree in first_trees if _namespace(tree.owner)]
-    found = [job for job in read_records(in_pods, jobs.find, log) if job and _namespace(job.owner)]
+    in_pods = [tree.id for tree in first_trees if namespace_of(tree.owner)]
+    found = [job for job in read_records(in_pods, jobs.find, log) if job and namespace_of(job.owner)]
     if leads:
-        found += [job for job in jobs.active(log) if not _namespace(job.owner)]
+        found += [job for job in jobs.active(log) if not namespace_of(job.owner)]
     for job in found:
         if job.id in own:
             log(f"job {job.id} on {job.nodes[0]} is not taken: a job of this machine has the same id")
@@ -180,10 +172,10 @@ def _cluster_jobs(
                 job.labels,
                 len(job.nodes),
                 job.ends,
-                _namespace(job.owner),
+                namespace_of(job.owner),
                 tuple(job.nodes),
                 from_caches=job.restored_from in cached,
                 owner=owner_of(job),
-                shared=job if jobs.shared and not _namespace(job.owner) else None,
+                shared=job if jobs.shared and not namespace_of(job.owner) else None,
             )
             yield sanitize_job(found)

@@ -41,6 +41,9 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
     """Return why a job is of a kind that no runner watches for healing: only jobs on a cluster's nodes have a
     record that outlives their node.
     """
+    if job.hosts and job.namespace and RECOVER in actions_of(rules):
+        fix = "start them with `cw-standby --stay`, and give the job a policy without `on_node_loss`"
+        return [Obstacle(RECOVER, "pods", "Kubernetes replaces pods, and no policy does", fix)]
     if job.hosts:
         return []
     code, message = "one-machine", "it was not started on a cluster's nodes"
