@@ -45,6 +45,8 @@ class Arrival:
         if standbys.has_migrated(view.record):
             how = f"goes on here: tree {caller.tree} has moved into this container"
             self._join_hosts()
+        else:
+            caller.report_restore(view.record.restored_from)
         send(caller.connection, f"restored {caller.job} {how}")
         return True
 

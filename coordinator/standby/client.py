@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+from cw_snapshot.coordinator.cluster_store.opening import kubernetes_api
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
@@ -70,6 +71,17 @@ class StandbyClient:
         """The folder of job records that holds the record of this standby's tree: that of single-node jobs
         or, if the job has several containers, that of the trees with this tree's number.
         """
+
+    def report_restore(self, snapshot: str) -> None:
+        """If the container is in a pod, post an Event that says that its tree was restored."""
+        if self.container.pod:
+            from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event  # slow to import
+
+            reason = EventReason.ROLLED_BACK if self.stayed else EventReason.RESTORED
+            text = f"Rank {self.tree} of {self.job} goes on from snapshot {snapshot}"
+            post_event(
+                kubernetes_api(self.settings), self.container.namespace, self.container.pod, reason, text
+            )
 
     def log(self, text: str) -> None:
         """Write to the container's log."""

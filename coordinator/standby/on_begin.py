@@ -289,6 +289,7 @@ def _resume_or_start(
     with suppress(CwError):  # a job may end before its spares have seen it run
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
     if done.snapshot:
+        caller.report_restore(str(done.snapshot))
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
         raise ContainerTaintedError(job=job)

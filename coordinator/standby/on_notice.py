@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
+from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.open_repository import open_repository
@@ -12,8 +13,10 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_for
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs
@@ -51,9 +54,13 @@ def _take(caller: StandbyClient) -> None:
     if not _runs(caller):  # a policy's take was quicker
         return
     request, settings = TakeRequest(caller.job, stop=True, gpu=caller.request.gpu), caller.settings
-    report = take(
-        request, executor_for(request, caller.records, settings), open_repository(settings), NoProgress()
-    )
+    executor = executor_for(request, caller.records, settings)
+    try:
+        report = take(request, executor, open_repository(settings), NoProgress())
+    except BusyError:
+        with suppress(CwError):  # a migration may outlast the grace period
+            request_abort_of_migrations(settings, caller.job)
+        raise
     for finding in merge_similar(report.findings):
         caller.log(f"{label(finding)}: {finding}")
     for line in report.notes:
