@@ -221,7 +221,7 @@ class _PodMigration:
                 pod_release.cordon_for_good(self._api, node, str(drain))
             settle_pods(self._api, self._jobs, self._job.id, self._site.cluster)
         except CwError as error:
-            fix = f"the policy runner or `cw-snapshot settle {self._job.id}` will see to it"
+            fix = "the policy runner, or the job's next migration, will see to it"
             return [f"a pod may still be outside its Job, or a node cordoned; {fix}. {error.message}"]
         return []
 
