@@ -40,6 +40,7 @@ class Training(Pods):
         super().__init__(engine, lab, podman, ())
         self.gpus, self.cuda_torch = gpus, cuda_torch
         self.boxes: list[Box] = []
+        self.master = ""
         os.chown(self.out, USER, USER)
 
     def logs(self) -> list[str]:
@@ -61,27 +62,34 @@ class Training(Pods):
     def with_gpu(self, gpu: int) -> list[str]:
         return [*like_nvidia(self.engine.folder, fake_gpu.uuid(gpu)), *self.gpus.podman_options(gpu)]
 
-    def start(self, **gpus: int) -> None:
-        """A container on each of these nodes, with that GPU."""
+    def rank_command(self, rank: int) -> tuple[list[str], list[str], dict[str, str]]:
+        """A rank's command, with its volumes and variables."""
         python, volumes = with_torch({"/torch": self.cuda_torch["PYTHONPATH"]}, libraries=["/cuda"])
-        volumes += [JOBS, f"{self.out}:/out", f"{self.cuda_torch['LD_LIBRARY_PATH']}:/cuda:ro"]
+        volumes += [JOBS, f"{self.cuda_torch['LD_LIBRARY_PATH']}:/cuda:ro"]
         command = [*python, "/jobs/nccl_torch.py", *TRAINING, "--out", "/out", "--slow-while", "/out/slow"]
-        networks = [self.network() for _ in gpus]
-        meeting = {"WORLD_SIZE": 2, "LOCAL_RANK": 0, "MASTER_ADDR": networks[0][1], "MASTER_PORT": 29500}
-        nccl = {name: value for name, value in self.cuda_torch.items() if name.startswith("NCCL_")}
-        nccl["NCCL_SOCKET_IFNAME"] = "eth0"
-        self.boxes = [
-            self.agents[node].run(
-                *(self.podman, "train", command, "--gpu", "--nnodes", "2", *NOTICE),
-                env=nccl | meeting | {"RANK": n, "NODE_RANK": n, "FAKE_CUDA_DEVICE": f"/dev/nvidia{gpu}"},
-                user=USER,
-                memory=LIMIT,
-                volumes=volumes,
-                network=networks[n][0],
-                options=[*self.with_gpu(gpu), "--shm-size=1g"],  # NCCL takes 34 MB for each communicator
-            )
-            for n, (node, gpu) in enumerate(gpus.items())
-        ]
+        return command, volumes, {k: v for k, v in self.cuda_torch.items() if k.startswith("NCCL_")}
+
+    def container(self, rank: int, node: str, gpu: int, *options: str) -> Box:
+        """Start one, with a network of its own. The first is where the ranks meet."""
+        command, volumes, env = self.rank_command(rank)
+        network, address = self.network()
+        self.master = self.master or address
+        env |= {"WORLD_SIZE": 2, "LOCAL_RANK": 0, "MASTER_ADDR": self.master, "MASTER_PORT": 29500}
+        env |= {"NCCL_SOCKET_IFNAME": "eth0", "FAKE_CUDA_DEVICE": f"/dev/nvidia{gpu}"}
+        return self.agents[node].run(
+            *(self.podman, "train", command, "--gpu", "--nnodes", "2", *NOTICE, *options),
+            env=env | {"RANK": rank, "NODE_RANK": rank},
+            user=USER,
+            memory=LIMIT,
+            volumes=[*volumes, f"{self.out}:/out"],
+            network=network,
+            options=[*self.with_gpu(gpu), "--shm-size=1g"],  # NCCL takes 34 MB for each communicator
+        )
+
+    def start(self, *options: str, **gpus: int) -> None:
+        """A container on each of these nodes, with that GPU."""
+        self.master = ""
+        self.boxes = [self.container(rank, *place, *options) for rank, place in enumerate(gpus.items())]
 
     def start_neighbour(self, gpu: int) -> Box:
         """Another user's job, whose GPU memory is far beyond our containers' limit."""

@@ -1,0 +1,114 @@
+"""The job of test_gpu_training.py is migrated three times, taken, loses a node and is recovered."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
+from cw_snapshot.lab import namespaces
+from tests import fake_gpu, real_nccl
+from tests.containers.runtimes import Box
+from tests.containers.test_gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
+from tests.engine import eventually, losses
+from tests.lab.cluster import by_step
+from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
+
+WAIT = ("--wait", "10m")
+
+
+class Sums(Training):
+    """The C job with exact sums in torch's place. It starts in a second, and so suits debugging."""
+
+    def rank_command(self, rank: int) -> tuple[list[str], list[str], dict[str, str]]:
+        if not (folder := self.engine.folder / "nccl").exists():
+            real_nccl.build(folder)
+            folder.chmod(0o755)
+        command = ["sh", "-c", f"exec /nccl/nccl_job 1f1b /out 2 {rank} 1 >>/out/losses.{rank}"]
+        return command, [f"{folder}:/nccl:ro"], dict(real_nccl.VARIABLES)
+
+
+def waiting(job: Training, rank: int, node: str, gpu: int) -> Box:
+    box, cluster = job.container(rank, node, gpu, *WAIT), Cluster.load(job.lab.cluster_file)
+    eventually("it waits", lambda: waiting_standbys("train", cluster, [node]), pause=0.2)
+    return box
+
+
+def migrate(job: Training, rank: int, source: str, node: str, gpu: int, *, first: str) -> None:
+    """:param first: the node of rank 0, which has the job's record."""
+    old, staying = job.boxes[rank], rank_in(job.boxes[1 - rank])
+    library, new = mapped(rank_in(old), "libcwnccl.so"), waiting(job, rank, node, gpu)
+    words = ["migrate", "train", "--gpu", "--from", source, "--to", node, "--json"]
+    words += ["--state-dir", job.lab.folder / "nodes" / first]
+    assert job.engine.ok(*words, "--plan").json["predicted_parts_seconds"]["nccl"] > 0
+    print(job.engine.ok(*words).json["pause_seconds"], "s of pause")
+    assert old.wait() == 0, old.logs()
+    job.boxes[rank] = new
+    job.wait_steps(2)
+    assert gpus_of(rank_in(new)) == {f"/dev/nvidia{gpu}"}
+    assert mapped(rank_in(new), "libcwnccl.so") == library
+    assert rank_in(job.boxes[1 - rank]) == staying
+
+
+def power_off(job: Training, node: str, box: Box) -> None:
+    namespaces.batch(["link set eth0 down"], namespace=Path(box.network).name)
+    job.lab.kill(node)
+    with suppress(ProcessLookupError):
+        os.kill(box.pid, signal.SIGKILL)
+
+
+def tour(job: Training) -> None:
+    """The nodes of a lab share their GPUs, so a container on another node can get the same one."""
+    neighbour = job.start_neighbour(gpu=2)
+    job.start(*WAIT, n1=0, n2=1)
+    job.wait_steps(2)
+    migrate(job, 1, "n2", "n3", gpu=1, first="n1")
+    job.agents["n4"].upgrade()  # the destination has another build of our libraries
+    migrate(job, 0, "n1", "n4", gpu=3, first="n1")
+    migrate(job, 1, "n3", "n2", gpu=4, first="n4")
+    for lines in losses(job.out).values():
+        assert len(lines) == len(set(lines)), "a step was made twice"
+
+    assert job.take_from("n4")["nodes"] == ["n4", "n2"]
+    job.wait_steps(2)
+    power_off(job, "n2", job.boxes[1])
+    reached = len(by_step(job.out)[0])
+    job.boxes[0].remove()
+    job.start(*WAIT, n4=3, n3=0)
+    for box in job.boxes:
+        box.await_log("goes on from")
+    while len(by_step(job.out)[0]) <= reached + EPOCH_STEPS:
+        job.wait_steps(1)
+    assert neighbour.running()
+
+
+def make(kind: type[Training], engine, lab_maker, podman, variables: dict[str, str]) -> Training:
+    gpus = fake_gpu.Machine(engine.folder / "gpus", 5)
+    engine.environment |= gpus.environment
+    return kind(engine, lab_maker(nodes=4, nics=1), podman, gpus, variables)
+
+
+def test_torch(engine, make_lab, podman, cuda_torch) -> None:  # noqa: F811
+    job = make(Training, engine, make_lab, podman, cuda_torch)
+    tour(job)
+    found = job.finish()
+    assert [box.wait() for box in job.boxes] == [0, 0], job.logs()
+    job.undisturbed(steps := int(found[0]["final"]))
+    assert found == by_step(engine.folder / "reference")
+    assert len(set(found[0].values())) > steps, "the job computes nothing"
+
+
+def test_exact_sums(engine, make_lab, podman) -> None:  # noqa: F811
+    job = make(Sums, engine, make_lab, podman, {})
+    tour(job)
+    for rank, lines in losses(job.out).items():
+        assert fake_gpu.steps_of(lines, rank)
+    (job.out / "end").touch()
+    assert [box.wait() for box in job.boxes] == [0, 0], job.logs()
