@@ -21,6 +21,8 @@ static const char help[] =
 	"  --nnodes N         The number of containers in the job (default: 1).\n"
 	"  --node-rank R      This container's number (default: NODE_RANK, JOB_COMPLETION_INDEX or\n"
 	"                     SLURM_NODEID). From N on it is a spare, which waits for any tree.\n"
+	"  --stay             If another container or its node is lost, stay, and have the job rolled\n"
+	"                     back in this container. Give it to all of the job's containers.\n"
 	"  --label KEY=VALUE  A label for policies; may be repeated.\n"
 	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
@@ -43,7 +45,7 @@ static const char help[] =
 	"  75   the job was saved and ended: start the container again\n"
 	"  127  CMD could not be executed\n";
 
-enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, VERSION, HELP = 'h' };
+enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, STAY, VERSION, HELP = 'h' };
 
 static const struct option known[] = {
 	{ "job-id", required_argument, NULL, JOB_ID },
@@ -57,6 +59,7 @@ static const struct option known[] = {
 	{ "wait", required_argument, NULL, WAIT },
 	{ "socket", required_argument, NULL, SOCKET },
 	{ "allow-io-uring", no_argument, NULL, IO_URING },
+	{ "stay", no_argument, NULL, STAY },
 	{ "version", no_argument, NULL, VERSION },
 	{ "help", no_argument, NULL, HELP },
 	{ 0 },
@@ -136,6 +139,7 @@ void cw_read_options(struct options *o, int argc, char **argv)
 		if (found == SOCKET)
 			snprintf(o->socket, sizeof(o->socket), "%s", optarg);
 		o->allow_io_uring |= found == IO_URING;
+		o->stay |= found == STAY;
 		named |= found == JOB_ID;
 		if (!add(o, known[index].name, known[index].has_arg ? optarg : ""))
 			wrong("the options exceed 16 KiB at --", known[index].name);

@@ -43,6 +43,7 @@ static double early_notice_came;
  * tells may be of a copy that was discarded. */
 static int expecting;
 static int restored;
+static int leaving; /* a signal has asked this container to end, so it does not stay */
 static double give_up; /* when, unless an agent answers */
 static sigset_t inherited_mask;
 static struct {
@@ -101,7 +102,7 @@ static int next_signal(void)
 	for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;) {
 		if (pid == job.child) {
 			kill(-pid, SIGKILL);
-			if (front)
+			if (front || options.stay)
 				cw_kill_descendants();
 			job.child = 0;
 			job.status = status;
@@ -303,6 +304,7 @@ static void supervise(void)
 		if (ready[1].revents)
 			read_tether();
 		int number = next_signal();
+		leaving |= asks_to_end(number);
 		if (ready[2].revents)
 			read_answer();
 		if (is_notice(number)) {
@@ -343,14 +345,14 @@ static int report_end(int code)
 			cw_log("waiting for the agent at %s, which knows whether the job was saved", options.socket);
 		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1) {
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
-			if (!strcmp(word, "again") || (!strcmp(word, "none") && in_doubt))
+			if ((!strcmp(word, "again") && !leaving) || (!strcmp(word, "none") && in_doubt))
 				code = AGAIN;
-			answered |= code == AGAIN || !strcmp(word, "none");
+			answered |= !strcmp(word, "again") || !strcmp(word, "none");
 		}
 		if (agent >= 0)
 			close(agent);
 		silent = agent >= 0 && !heard ? silent + 1 : 0;
-		if (answered || !killed || silent == 2 || now() > deadline)
+		if (answered || !(killed || (options.stay && job.status && !leaving)) || silent == 2 || now() > deadline)
 			return code;
 	}
 }

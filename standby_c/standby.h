@@ -17,7 +17,7 @@ struct options {
 	char socket[PATH_MAX + 16];
 	double wait, grace; /* seconds */
 	int notice; /* signal, or 0 */
-	int allow_io_uring;
+	int allow_io_uring, stay;
 	char fields[MESSAGE - 64]; /* for the agent: NAME=VALUE, each ended by NUL */
 	size_t size;
 };

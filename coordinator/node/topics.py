@@ -44,6 +44,12 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node.jobs import migrating_containers
 
         return CONTAINER.answered_by(migrating_containers.answer)
+    if topic in (topics.CONTAINERS, topics.ROLL_BACK):
+        from cw_snapshot.coordinator.node.jobs import rollback_trees
+
+        if topic == topics.ROLL_BACK:
+            return topics.ROLL_BACK.answered_by(rollback_trees.mark)
+        return topics.CONTAINERS.answered_by(rollback_trees.describe)
     if topic == topics.GUARD:
         from cw_snapshot.coordinator.node import lease_guard_start
 

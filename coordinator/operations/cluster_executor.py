@@ -418,6 +418,7 @@ class ClusterExecutor(Executor):
                         leases.void_leases(job, awake.result(), still_held)
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
+                incarnation = max(incarnation, request.least_incarnation)
                 placed = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )

@@ -74,6 +74,8 @@ class RestoreRequest:
     """
     within: str | None = None
     """The id of the recovery that this restore is a part of."""
+    least_incarnation: int = 0
+    """In a cluster, the new incarnation's number is not below this one."""
 
     @property
     def is_placed(self) -> bool:

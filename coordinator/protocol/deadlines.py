@@ -104,6 +104,8 @@ _TREE = _SECOND / 500
 """The time that each tree adds to the default pause limit. The coordinator needs about half of it for that
 tree's messages in the pause.
 """
+ROLLBACK = 180 * _SECOND
+"""How long `recover` waits for a job's containers to begin their restore, or to try it again."""
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the restored job's output for its first training step."""
 
@@ -277,6 +279,16 @@ def nccl_resumed(up: timedelta) -> timedelta:
     may first have to finish destroying the old ones (phase DOWN).
     """
     return 2 * up + GO
+
+
+def loss_poll_seconds(looks: int, nodes: int, sharing: int) -> float:
+    """Return how many seconds a waiting standby sleeps before it asks all nodes again whether its job has
+    lost a tree.
+
+    :param looks: how often it has asked.
+    :param sharing: how many standbys do the same.
+    """
+    return min(0.5 + looks / 10, 5.0) + nodes * sharing / 50
 
 
 def container_poll_seconds(waited: float) -> float:

@@ -7,7 +7,7 @@ has expired.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
+from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -119,6 +120,9 @@ class FailureDetector:
         if not (loss.trees or (migrating and loss.suspects)):
             return NodeLossReport(JobLoss(job, [], []), found, {}, None)
         known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")
+        unproven = [node for node in loss.suspects if node not in known]
+        doubts = doubts_of_kubernetes(self.settings, job.owner, unproven, found.awake)
+        known |= {node: "scheduler" for node, doubt in doubts.items() if not doubt}
         proofs = {node: known[node] for node in loss.suspects if node in known}
         if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
             lease = None  # of another run
@@ -159,6 +163,23 @@ class FailureDetector:
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
+
+
+def doubts_of_kubernetes(
+    settings: Settings, owner: str, silent: Sequence[str], awake: Sequence[str]
+) -> dict[str, str]:
+    """Return for each silent node of a job in pods why Kubernetes does not prove it dead, or "" if it does.
+    Empty for other jobs.
+    """
+    if not (silent and awake and owner.startswith("kubernetes:")):
+        return {}
+    # Only pods need its client.
+    from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
+    from cw_snapshot.coordinator.kubernetes.dead_nodes import why_not_dead
+
+    if not isinstance(store := open_store(settings), KubernetesStore):
+        return {}
+    return {node: why_not_dead(store.api, node, awake[0]) for node in silent}
 
 
 def _why_no_lease_proof(found: NodeLossReport) -> str:

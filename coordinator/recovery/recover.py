@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
@@ -22,13 +22,13 @@ from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, witnes
 from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
-from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of, return_to_first_nodes
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.records.operations.abort import (
 )
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.lost_trees import (
     TreeRecord,
@@ -53,6 +54,7 @@ from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_node
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.schedulers import NoSparesError
+from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import (
     InterruptedBySignalError,
@@ -60,6 +62,7 @@ from cw_snapshot.coordinator.signals import (
     interruptible,
     raise_if_interrupted,
 )
+from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -252,6 +255,9 @@ class Recovery:
             commits = self._choose_snapshots(found, [one.commit for one in offered.snapshots])
             self._timer.time_death(found)
             self._timer.lap("choice")
+            if summary_of(commits[0]).get("containers"):
+                self._roll_back_containers(found, commits[0], levels)
+                return None
             with self._spares(replacement, found.survey) as spares:
                 self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
@@ -330,8 +336,46 @@ class Recovery:
         if not commits:
             lost = ", ".join(self._report.lost_nodes) or "its trees in an earlier restore"
             raise NothingToRecoverFromError(job=self._job, nodes=lost, evidence=notes)
-        check_targets(commits[0])
         return commits
+
+    def _roll_back_containers(self, found: NodeLossReport, commit: Commit, levels: Mapping[str, str]) -> None:
+        """Recover a job in containers: kill the survivors, and wait until the standbys have restored it. They
+        choose the snapshot as at any start, and tree 0's node gets the job's record.
+
+        :param levels: whether each snapshot is durable or recoverable.
+        """
+        job, request, report = found.loss.job, self._request, self._report
+        silent = {*self._cluster.nodes, *found.loss.suspects} - set(found.survey.awake)
+        declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
+        if request.files is not FilePolicy.REWIND:  # the default leaves the standbys their own choice
+            declared["files"] = request.files.value
+        rollback = ContainerRollback(
+            job.id, owner_of(job), len(job.nodes), self._settings, self._jobs, self._cluster, declared
+        )
+        containers = rollback.survey(without=declared["dead"])
+        if rollback.is_restoring(containers):
+            raise BusyError(job=job.id, evidence=["its containers are restoring it"])
+        self._still_running(found.survey)
+        chosen = rollback.plan(containers)
+        assert containers.loss is not None
+        nodes = [(chosen.get(t) or containers.loss.survivors[t]).node for t in range(len(job.nodes))]
+        self._timer.lap("spares")
+        report.snapshot = commit.snapshot
+        if not request.plan_only:
+            self._begin_operation(job, commit)
+            rollback.end_survivors(containers)
+            self._timer.lap("stop")
+            self._phase("restore")
+            trees = rollback.await_restore(containers, nodes[0])
+            self._timer.time_running()
+            nodes, report.snapshot = [one.node for one in trees], trees[0].restored_from
+            report.recovered, report.incarnation = True, trees[0].incarnation
+            for node in report.lost_nodes if request.drain else ():
+                if node not in nodes:
+                    Membership.of(self._settings).drain(node, request.drain or "")
+        self._note_trees(job, nodes, nodes)
+        self._timer.time_redone(job, commit)
+        report.level = levels.get(report.snapshot, "durable")
 
     # -- ending the old incarnation -----------------------------------------------------
 

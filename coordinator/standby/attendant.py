@@ -70,7 +70,8 @@ def main(connection: socket.socket) -> None:
         if settings:
             audit.denied(settings, "standby", refusal, job=caller.job if caller else None)
         send(connection, f"note {refusal}")
-        send(connection, f"refused {refusal.exit_code:d}")
+        own = caller.stayed.exit_code if caller and caller.stayed else None  # the job's status, after all
+        send(connection, f"refused {own or refusal.exit_code:d}")
     finally:
         connection.shutdown(socket.SHUT_WR)
 

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs.local import (
     tree_store,
     tree_stores,
 )
+from cw_snapshot.coordinator.records.jobs.rollback_marks import has_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
 from cw_snapshot.coordinator.records.liveness import lock_is_held
@@ -71,6 +72,12 @@ class StandbyClient:
         """The folder of job records that holds the record of this standby's tree: that of single-node jobs
         or, if the job has several containers, that of the trees with this tree's number.
         """
+        self.stayed: JobView | None = None
+        """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
+        for tree, store, view in self._records() if request.stay else ():
+            if has_stayed(view.record):
+                self.stayed, self.tree, self.store = view, tree, store
+                self.request = replace(request, tree=tree)
 
     def report_restore(self, snapshot: str) -> None:
         """If the container is in a pod, post an Event that says that its tree was restored."""
@@ -118,7 +125,7 @@ class StandbyClient:
         for tree, store, view in self._records():
             # Read again: an abort removes the record, and then the mark.
             now = None if is_arriving(view.record) else self._own_record(store)
-            if now and now.record == view.record:
+            if now and now.record == view.record and not has_stayed(now.record):
                 self.tree, self.store = tree, store
                 return now
         return None

@@ -51,6 +51,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 _MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
+_ROLLBACK_WAITS = {"death-unproven", "no-replacement-container", "containers-cannot-stay"}
 
 
 class ContainerTaintedError(CwError):
@@ -84,8 +85,16 @@ def handle_begin(caller: StandbyClient) -> None:
     _admit_patiently(caller, deadline)
     caller.standbys.pop_answer(caller.key)  # left for an attendant that died
     wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
+    arrival = Arrival(caller)
     with caller.standbys.announced(caller.standby):
-        wait(caller, Arrival(caller), deadline)
+        if caller.request.stay:
+            from cw_snapshot.coordinator.standby.stay import watch_for_loss  # gRPC is slow to import
+
+            caller.standbys.mark_staying(caller.key, caller.request.trees)
+            watch_for_loss(caller)
+        if caller.stayed:  # so that it outlasts a restore that is cut off
+            arrival.expect()
+        wait(caller, arrival, deadline)
 
 
 def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
@@ -167,6 +176,8 @@ class _Attempts:
 
     def __init__(self, caller: StandbyClient) -> None:
         self._caller, self._logged = caller, ""
+        self._rolls_back = False
+        """Whether some of the containers have run the job, so that it must not start from the beginning."""
         self._silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
         self._down_since: float | None = None
         """Since when no node has run the job, on the monotonic clock."""
@@ -180,12 +191,14 @@ class _Attempts:
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
-                _resume_or_start(caller, standbys, spares, silent)
+                _resume_or_start(
+                    caller, standbys, spares, silent, used=self._rolls_back or bool(caller.stayed)
+                )
                 return True
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._down_since = None
-            if not (error.code in RETRY_LATER or isinstance(error, _MAY_PASS)) or last():
+            if not (error.code in RETRY_LATER | _ROLLBACK_WAITS or isinstance(error, _MAY_PASS)) or last():
                 with suppress(CwError):
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
@@ -205,6 +218,14 @@ class _Attempts:
         in_pod = caller.container.namespace and caller.node
         hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
         self._down_since = self._down_since or time.monotonic()
+        if caller.request.stay:
+            from cw_snapshot.coordinator.standby.stay import gather_for_rollback  # gRPC is slow to import
+
+            if rollback := gather_for_rollback(caller):
+                if hosts:
+                    hosts.replace([one.node for one in rollback[0]], f"{caller.node}/{caller.key}")
+                self._rolls_back = True
+                return rollback[0], [], rollback[1]
         if caller.settings.cluster is not None:
             from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
 
@@ -266,24 +287,35 @@ def _resume(
 
 
 def _resume_or_start(
-    caller: StandbyClient, standbys: Sequence[Standby], spares: Sequence[Standby], silent: Sequence[str]
+    caller: StandbyClient,
+    standbys: Sequence[Standby],
+    spares: Sequence[Standby],
+    silent: Sequence[str],
+    *,
+    used: bool,
 ) -> None:
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
-    found = findings_of(caller, standbys)
+    found, least = findings_of(caller, standbys), 0
+    if caller.request.stay:
+        from cw_snapshot.coordinator.standby import stay
+
+        least = stay.unused_incarnation(caller, list(silent))
 
     def bring_back(ref: SnapshotRef, repository: Repository) -> None:
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.
         lacking = [finding for finding in found if finding.code == GPU_CODE]
         request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
         site = executor_on(None if caller.alone else nodes, caller.records, settings)
-        report = restore(request, site, repository, NoProgress())
+        report = restore(replace(request, least_incarnation=least), site, repository, NoProgress())
         for line in report.notes:
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 
     done = _resume(caller, silent, bring_back)
+    if not done.snapshot and used:
+        raise stay.NoRollbackError(job=job, why=done.why)
     if not done.snapshot and not done.failed and _uses_spare(caller, standbys):
         raise SpareCannotStartError(job=job, evidence=[done.why])
     with suppress(CwError):  # a job may end before its spares have seen it run
@@ -296,7 +328,7 @@ def _resume_or_start(
     elif caller.alone:
         _start(caller, done.why, 0, early=True)
     else:
-        incarnation, own = known.incarnation + 1 if known else 0, targets[0]
+        incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
         with caller.records.cluster.lock(job):
             caller.records.cluster.save(
@@ -349,6 +381,7 @@ def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
         )
     caller.warn(caller.findings)
     caller.log(f"{job} starts from the beginning: {why}")
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now, and our holds must be released
     send(caller.connection, "go")
 
 

@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left, mark_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.state import write_json
@@ -21,12 +23,14 @@ def handle_ended(caller: StandbyClient) -> None:
     """
     view = caller.own_tree()
     if (node := caller.standbys.moved_to(caller.key)) is not None:
+        if view:
+            mark_left(view.record)
         _wait_until_unused(caller)
         caller.log(f"{caller.job} has moved to {node or 'another node'}, and goes on there")
         send(caller.connection, "exit 0")
         return
     if view is None:  # if the standby has expected a migration, that was aborted, and it waits again
-        send(caller.connection, "none")
+        send(caller.connection, "again" if caller.stayed else "none")
         return
     status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
@@ -36,12 +40,27 @@ def handle_ended(caller: StandbyClient) -> None:
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
+    elif caller.request.stay and wait_status and _stays(caller, view.record):
+        send(caller.connection, "again")
+        return
     else:
         _wait_until_unused(caller)
+        if caller.request.stay:  # it would ask a second time
+            send(caller.connection, "none")
     if caller.container.namespace and caller.tree == 0 and caller.settings.cluster:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
         with suppress(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
+
+
+def _stays(caller: StandbyClient, record: JobRecord) -> bool:
+    from cw_snapshot.coordinator.standby.stay import reason_to_stay  # gRPC is slow to import
+
+    if not (why := reason_to_stay(caller, record)):
+        return False
+    mark_stayed(record)
+    caller.log(f"{caller.job} has ended here, and this container stays: {why}")
+    return True
 
 
 def _wait_until_unused(caller: StandbyClient) -> None:

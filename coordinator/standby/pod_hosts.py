@@ -13,8 +13,7 @@ from itertools import islice
 
 from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApiError
-from cw_snapshot.coordinator.kubernetes.pods import OUT_OF_SERVICE, taints_of
+from cw_snapshot.coordinator.kubernetes.dead_nodes import why_not_dead
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -72,22 +71,6 @@ class PodHosts:
 
         :raises PodNodeSilentError: it has not.
         """
-        doubts = (f"{node}: {doubt}" for node in silent if (doubt := self._doubt(node, own_node)))
+        doubts = (f"{n}: {doubt}" for n in silent if (doubt := why_not_dead(self.store.api, n, own_node)))
         if evidence := list(islice(doubts, _SHOWN)):
             raise PodNodeSilentError(job=self.job, evidence=evidence)
-
-    def _doubt(self, node: str, own_node: str) -> str:
-        """Return why a silent node does not count as dead, or "" if it does."""
-        try:
-            if (taints := self._taints(node)) is None:
-                known = self._taints(own_node) is not None
-                return (
-                    "" if known else f"Kubernetes knows no {own_node} either; name agents after their Nodes"
-                )
-        except KubernetesApiError as error:
-            return error.message
-        command = f"kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
-        return "" if OUT_OF_SERVICE in taints else f"if it is powered off, `{command}`"
-
-    def _taints(self, node: str) -> frozenset[str] | None:
-        return self.store.api.get(f"/api/v1/nodes/{node}", taints_of, cached=False)

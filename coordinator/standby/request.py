@@ -47,6 +47,7 @@ class StandbyRequest:
     folder: Path
     """The folder in which the container sees cw-standby."""
     command: list[str]
+    stay: bool = False
 
     @property
     def spare(self) -> bool:
@@ -82,6 +83,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         grace=_time("--grace", given.get("grace", "30s")),
         wait=_time("--wait", given.get("wait", "10m")),
         gpu="gpu" in given,
+        stay="stay" in given and trees > 1,
         folder=Path(given.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )

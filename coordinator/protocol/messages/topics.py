@@ -97,6 +97,48 @@ class TreesAnswer(TypedDict):
     """By tree number, the name of its Kubernetes pod, or "". Absent from the answers of older agents."""
 
 
+class RollbackOrder(TypedDict, total=False):
+    """What was declared when a tree in a container was marked for a rollback."""
+
+    dead: list[str]
+    """The silent nodes that need no further proof of death."""
+    broken: list[str]
+    spares: list[str]
+    """The only nodes whose spares may be used; all if empty."""
+    files: str
+    """Replaces the `--files` of tree 0's standby, unless empty."""
+
+
+class ContainerTreeJson(TypedDict):
+    """A node's record of a tree behind a cw-standby."""
+
+    tree: int
+    incarnation: int
+    state: str
+    exit_code: int | None
+    restored_from: str
+    owner: str
+    standby: str
+    """PID-STARTTIME of its standby if that lives and has `--stay`; else empty."""
+    trees: int
+    """That standby's `--nnodes`."""
+    order: RollbackOrder | None
+
+
+class ContainersAnswer(TypedDict):
+    trees: list[ContainerTreeJson]
+    waiting: list[dict[str, Any]]
+    """The waiting standbys that have `--stay`."""
+    migrating: bool
+    """A tree here waits for the outcome of a migration."""
+
+
+class RollBackQuestion(JobQuestion):
+    incarnations: list[tuple[int, int]]
+    """The number and the incarnation of each tree to mark."""
+    order: RollbackOrder
+
+
 class RemoveQuestion(JobQuestion):
     who: NotRequired[dict[str, Any]]
     """The user and address of the caller that asks to remove the job's records. The agent sets this from the
@@ -112,6 +154,8 @@ SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
 LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
 START: Topic[StartQuestion, StartAnswer] = Topic("start")
 TREES: Topic[JobQuestion, TreesAnswer] = Topic("trees")
+CONTAINERS: Topic[JobQuestion, ContainersAnswer] = Topic("containers")
+ROLL_BACK: Topic[RollBackQuestion, NoAnswer] = Topic("roll-back")
 REMOVE: Topic[RemoveQuestion, RemoveAnswer] = Topic("remove")
 
 # -- leases -------------------------------------------------------------------------------

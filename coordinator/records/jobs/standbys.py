@@ -219,6 +219,14 @@ class StandbyRegistry:
         node: str | None = read_json(self._folder / f"{key}.moved")
         return node
 
+    def mark_staying(self, key: str, trees: int) -> None:
+        """Note that a standby has `--stay`, and its `--nnodes`."""
+        write_json(self._folder / f"{key}.stay", trees, durable=False)
+
+    def stays_with(self, key: str) -> int:
+        """Return the `--nnodes` of a living standby that has `--stay`; 0 for any other."""
+        return (pid_of(key) and read_json(self._folder / f"{key}.stay")) or 0
+
     def remember_hosts(self, key: str, nodes: Sequence[str]) -> None:
         """Keep, for a spare, the nodes on which it has last seen its job. They outlast the agent."""
         write_json(self._folder / f"{key}.hosts", list(nodes), durable=False)

@@ -1,0 +1,60 @@
+"""Report a job's trees and standbys in this node's containers, and mark trees for a rollback."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    ContainersAnswer,
+    ContainerTreeJson,
+    JobQuestion,
+    NoAnswer,
+    RollBackQuestion,
+)
+from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
+from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.settings import Settings
+
+
+def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainersAnswer:
+    """Answer the question `containers`. A tree that has migrated away is left out: its end here says nothing
+    about the job.
+    """
+    job, stores = question["job"], tree_stores(settings.state_dir)
+    registry = StandbyRegistry(settings.state_dir)
+    views = {tree: store.find(job) for tree, store in stores.items() if store.knows(job)}
+    return {
+        "trees": [
+            _tree(tree, view, registry)
+            for tree, view in views.items()
+            if (key := view.record.standby) and not has_left(view.record) and registry.moved_to(key) is None
+        ],
+        "waiting": [asdict(one) for one in registry.waiting(job) if registry.stays_with(one.target.key)],
+        "migrating": any((store.folder(job) / PREPARED_FILE).exists() for store in stores.values()),
+    }
+
+
+def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJson:
+    record, trees = view.record, registry.stays_with(view.record.standby)
+    return {
+        "tree": tree,
+        "incarnation": record.incarnation,
+        "state": "running" if view.runs else view.state.value,
+        "exit_code": view.exit_code,
+        "restored_from": record.restored_from,
+        "owner": record.owner,
+        "standby": record.standby if trees else "",
+        "trees": trees,
+        "order": rollback_order(record),
+    }
+
+
+def mark(_node: str, settings: Settings, question: RollBackQuestion) -> NoAnswer:
+    """Answer the question `roll-back`. Other incarnations than those named are left alone."""
+    for tree, incarnation in question["incarnations"]:
+        record = tree_store(settings.state_dir, int(tree)).find(question["job"]).record
+        if record.incarnation == incarnation:
+            order_rollback(record, question["order"])
+    return {}

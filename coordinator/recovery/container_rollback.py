@@ -1,0 +1,206 @@
+"""Rolls back a job in containers that has lost a tree. `recover` and waiting standbys both use this.
+
+They only mark the surviving trees and kill them. The survivors' standbys stay, and that of tree 0 restores
+the job, as after any start of its containers. So it does not matter who is killed after the marks are set.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollBackQuestion
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.recovery.container_loss import (
+    ContainerLoss,
+    ContainerTree,
+    assess_containers,
+    choose_replacements,
+)
+from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError, doubts_of_kubernetes
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+
+_SHOWN = 8
+
+
+class SurvivorsCannotStayError(CwError):
+    """Job {job} runs in containers that can't be rolled back. Nothing was changed.
+
+    Fix: end all its containers and start them again; they resume the newest snapshot. With `cw-standby
+    --stay` in each, the surviving ones are kept the next time (docs/guides/containers.md).
+    """
+
+    code = "containers-cannot-stay"
+    exit_code = ExitCode.REFUSED
+
+
+class NoReplacementContainerError(CwError):
+    """Job {job} has lost the container of rank {ranks}, and no other waits in its place. Nothing was changed.
+
+    Fix: start one with `cw-standby --stay`, and with that --node-rank or as a spare
+    (docs/guides/containers.md).
+    """
+
+    code = "no-replacement-container"
+    exit_code = ExitCode.REFUSED
+
+
+class RollbackFailedError(CwError):
+    """The surviving trees of job {job} were ended, and its containers have not restored it.
+
+    Fix: the log of rank 0's container, on {node}, says why. If the containers have exited, start them again.
+    """
+
+    code = "rollback-failed"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerSurvey:
+    """What the nodes say of one owner's job in containers."""
+
+    loss: ContainerLoss | None
+    seen: list[ContainerTree]
+    waiting: list[Standby]
+    awake: list[str]
+    silent: list[str]
+    errors: dict[str, CwError]
+    migrating: bool
+    stopped: bool
+    """Whether a user has stopped the incarnation of `loss`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerRollback:
+    """The steps of one job's rollback. Containers of other owners are never seen or touched.
+
+    :param trees: the job's --nnodes.
+    :param declared: what the user of `recover` says.
+    """
+
+    job: str
+    owner: str
+    trees: int
+    settings: Settings
+    jobs: ClusterJobStore
+    cluster: Cluster
+    declared: RollbackOrder | None = None
+
+    def survey(self, without: Sequence[str] = ()) -> ContainerSurvey:
+        """Ask all nodes but those that are known to be off, and those in `without`."""
+        marks = Membership.of(self.settings).marks
+        asked = [node for node in self.cluster.nodes if node not in without and not marks.is_off(node)]
+        with self.cluster.connect(asked) as clients:
+            questions = {node: (client, JobQuestion(job=self.job)) for node, client in clients.items()}
+            answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
+        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+        records = (ContainerTree(node, **one) for node, answer in told.items() for one in answer["trees"])
+        seen = [one for one in records if one.owner == self.owner]
+        standbys = (Standby.from_json(one) for answer in told.values() for one in answer["waiting"])
+        silent, known = [node for node in self.cluster.nodes if node not in told], self.jobs.find(self.job)
+        hosts = None
+        if known and self.jobs.shared and not self.jobs.outage(self.job):
+            hosts = [node for node in dict.fromkeys(nodes_that_may_run(self.jobs, known)) if node not in told]
+        loss = assess_containers(self.trees, seen, silent, hosts=hosts, declared=self.declared)
+        return ContainerSurvey(
+            loss,
+            seen,
+            [one for one in standbys if (one.target.owner, one.trees) == (self.owner, self.trees)],
+            list(told),
+            silent,
+            {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
+            any(answer["migrating"] for answer in told.values()),
+            bool(loss and known and known.stop_asked and known.incarnation >= loss.incarnation),
+        )
+
+    def plan(self, found: ContainerSurvey) -> dict[int, Standby]:
+        """Return the standby that gets each lost tree.
+
+        :raises DeathUnprovenError, SurvivorsCannotStayError, NoReplacementContainerError: the job can't be
+            rolled back, or not yet.
+        """
+        if (loss := found.loss) is None:
+            raise SurvivorsCannotStayError(job=self.job, evidence=["none is left that has run it"])
+        self._require_proof(found, loss.suspects)
+        faults = [f"rank {one.tree} has exited with {one.exit_code} on {one.node}" for one in loss.ended]
+        faults += [
+            f"rank {tree} on {one.node} has " + (f"--nnodes {one.trees}" if one.standby else "no --stay")
+            for tree, one in loss.survivors.items()
+            if one.trees != self.trees
+        ]
+        if faults:
+            raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_SHOWN])
+        chosen = choose_replacements(loss, found.waiting)
+        if lacking := [str(tree) for tree in loss.lost if tree not in chosen]:
+            raise NoReplacementContainerError(job=self.job, ranks=", ".join(lacking[:_SHOWN]))
+        return chosen
+
+    def _require_proof(self, found: ContainerSurvey, suspects: Sequence[str]) -> None:
+        marks = Membership.of(self.settings).marks
+        doubted = [node for node in suspects if not marks.is_off(node)]
+        doubts = doubts_of_kubernetes(self.settings, self.owner, doubted, found.awake)
+        if doubted := [node for node in doubted if doubts.get(node) != ""]:
+            evidence = [found.errors[node].message for node in doubted if node in found.errors]
+            evidence += [f"{node}: {doubts[node]}" for node in doubted if node in doubts]
+            raise DeathUnprovenError(
+                job=self.job,
+                nodes=", ".join(doubted),
+                options=" ".join(f"--assume-dead {node}" for node in doubted),
+                evidence=evidence[:_SHOWN],
+            )
+
+    def is_restoring(self, found: ContainerSurvey) -> bool:
+        answers = describe_nodes(self.job, self.cluster.only(found.awake), found.awake).values()
+        return any(isinstance(facts, CwError) or facts.restores for facts in answers)
+
+    def end_survivors(self, found: ContainerSurvey) -> None:
+        """Mark the job's trees for a rollback, and kill them. No tree is killed before all are marked."""
+        assert found.loss is not None
+        order, marked = found.loss.order or RollbackOrder(), defaultdict[str, list[tuple[int, int]]](list)
+        for one in found.seen:
+            if one.has_container:
+                marked[one.node].append((one.tree, one.incarnation))
+        with self.cluster.connect(list(marked)) as clients:
+            questions = {
+                node: (clients[node], RollBackQuestion(job=self.job, incarnations=trees, order=order))
+                for node, trees in marked.items()
+            }
+            answers_of(ask_each(topics.ROLL_BACK, questions))
+            ends = {
+                (one.node, one.tree): partial(
+                    clients[one.node].end, self.job, one.tree, timedelta(), one.incarnation
+                )
+                for one in found.seen
+                if one.runs
+            }
+            answers_of(ask_all(ends))
+
+    def await_restore(self, before: ContainerSurvey, first_node: str) -> list[ContainerTree]:
+        """Wait until the job's containers have restored it, and return its new trees in order.
+
+        :raises RollbackFailedError: a container has given up, or no restore has been seen for too long.
+        """
+        assert before.loss is not None
+        deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
+        while time.monotonic() < deadline:
+            found = self.survey(without=before.silent)
+            new = {one.tree: one for one in found.seen if one.incarnation > before.loss.incarnation}
+            if self.is_restoring(found):
+                deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
+            elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
+                return [new[tree] for tree in range(self.trees)]
+            elif found.loss is None:
+                break
+            time.sleep(deadlines.RETRY.total_seconds())
+        raise RollbackFailedError(job=self.job, node=first_node)

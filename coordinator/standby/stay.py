@@ -1,0 +1,180 @@
+"""`cw-standby --stay`: after the loss of a tree, the job is rolled back in the containers that it still has.
+See "Rollbacks" in docs/internals/standby.md.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.rollback_marks import rollback_order
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
+from cw_snapshot.coordinator.recovery.container_loss import ContainerLoss
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+
+
+class NoRollbackError(CwError):
+    """Job {job} is not rolled back: {why}.
+
+    Fix: start all its containers again.
+    """
+
+    code = "no-rollback"
+    exit_code = ExitCode.REFUSED
+
+
+def _rollback(caller: StandbyClient) -> ContainerRollback:
+    """The cluster file is read each time, because nodes come and go while containers wait."""
+    settings, request = caller.settings, caller.request
+    assert settings.cluster is not None
+    cluster, jobs = Cluster.load(settings.cluster), caller.records.cluster
+    return ContainerRollback(caller.job, caller.container.owner, request.trees, settings, jobs, cluster)
+
+
+def _why(loss: ContainerLoss) -> str:
+    if not loss.lost:
+        return "another of its containers waits for a rollback"
+    ranks = ", ".join(map(str, loss.lost[:8]))
+    return f"rank {ranks} is on a node that does not answer" if loss.suspects else f"it has lost rank {ranks}"
+
+
+def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
+    """Return why a container stays although its tree has failed or was killed; "" if that is the job's end.
+
+    A dying container closes its connections before its node counts it as gone, so this looks for a moment.
+    """
+    if (order := rollback_order(record)) is not None:
+        return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
+    deadline = time.monotonic() + deadlines.SILENCE.total_seconds()
+    while True:
+        try:
+            found = _rollback(caller).survey()
+        except CwError as error:
+            caller.log(f"the job's other nodes can't be asked: {error.message}")
+            return ""
+        if (loss := found.loss) is None or loss.ended or found.stopped:
+            return ""
+        if (own := loss.survivors.get(caller.tree)) is None or (own.node, own.standby) != _place(caller):
+            return ""  # the job has gone on without this container
+        if loss.needs_rollback:
+            return _why(loss)
+        if time.monotonic() > deadline:
+            return ""
+        time.sleep(deadlines.RETRY.total_seconds())
+
+
+def _place(caller: StandbyClient) -> tuple[str, str]:
+    return caller.node, caller.key
+
+
+def watch_for_loss(caller: StandbyClient) -> None:
+    """While a standby waits, have the job's surviving trees killed once it can be rolled back."""
+
+    def watch() -> None:
+        logged, nodes = "", 0
+        for looks in itertools.count():
+            try:
+                rollback = _rollback(caller)
+                nodes = len(rollback.cluster.nodes)
+                _look(caller, rollback)
+                logged = ""
+            except CwError as error:
+                if logged != (logged := f"waiting: {error}"):
+                    caller.log(logged)
+            time.sleep(
+                deadlines.loss_poll_seconds(looks, nodes, caller.request.trees if caller.stayed else 1)
+            )
+
+    threading.Thread(target=watch, name="loss", daemon=True).start()
+
+
+def _look(caller: StandbyClient, rollback: ContainerRollback) -> None:
+    found = rollback.survey()
+    if (loss := found.loss) is None:
+        return
+    if caller.stayed and (loss.ended or found.stopped):
+        why = "it was stopped" if found.stopped else f"rank {loss.ended[0].tree} has ended by itself"
+        caller.standbys.answer(
+            caller.key, {"error": error_document(NoRollbackError(job=caller.job, why=why))}
+        )
+    if found.stopped or not loss.needs_rollback:
+        return
+    # The nodes did not answer at one instant: a tree may just have been restored or migrated.
+    if rollback.is_restoring(found) or rollback.survey(without=found.silent).seen != found.seen:
+        return
+    rollback.plan(found)
+    if any(one.runs for one in found.seen):
+        _end_survivors(caller, rollback, found)
+
+
+def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: ContainerSurvey) -> None:
+    job, settings = caller.job, caller.settings
+    assert found.loss is not None
+    if found.migrating:
+        error = NoRollbackError(job=job, why="the outcome of a migration is open")
+        error.fix = f"`cw-snapshot recover {job}` settles that."
+        raise error
+    with own_snapshots(caller, found.silent) as offered:
+        if offered.outdated or all(len(one.commit.nodes) != rollback.trees for one in offered.snapshots):
+            raise NoRollbackError(job=job, why="it has no snapshot within reach", evidence=offered.notes)
+    now = rollback.survey()  # the store may have been slow, and a silent node may be back
+    if (now.seen, now.loss) != (found.seen, found.loss):
+        return
+    rollback.plan(now)
+    caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
+    with audit.action(settings, "recover", job=job, owner=caller.container.owner):
+        rollback.end_survivors(now)
+    with suppress(CwError):  # they would wait long for the lost tree, or for the store
+        abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
+        abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
+
+
+def gather_for_rollback(caller: StandbyClient) -> tuple[list[Standby], list[str]] | None:
+    """If a rollback is under way, return the standby of each tree, and the silent nodes; otherwise None.
+
+    A new container does not prove a silent node dead here: it may be a migration's destination.
+
+    :raises CwError: the standbys are not all there, a node is not proven dead, or another standby decides.
+    """
+    rollback = _rollback(caller)
+    found = rollback.survey()
+    if (loss := found.loss) is None or not any(one.standby for one in loss.survivors.values()):
+        return None
+    if loss.ended or not loss.needs_rollback:
+        return None
+    chosen, waiting = rollback.plan(found), {(one.node, one.target.key): one for one in found.waiting}
+    for tree, one in loss.survivors.items():
+        if not one.runs and (stayed := waiting.get((one.node, one.standby))):
+            chosen[tree] = stayed
+    faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
+    if not faults and (chosen[0].node, chosen[0].target.key) != _place(caller):
+        faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
+    if faults:
+        raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
+    if files := (loss.order or {}).get("files"):
+        caller.request = replace(caller.request, files=FilePolicy(files))
+    return [chosen[tree] for tree in range(rollback.trees)], found.silent
+
+
+def unused_incarnation(caller: StandbyClient, silent: list[str]) -> int:
+    """Return a number above those of the job's trees on all nodes. Rollbacks tell incarnations apart by it,
+    and without a shared store the job's record may be on a dead node.
+    """
+    return max((one.incarnation + 1 for one in _rollback(caller).survey(without=silent).seen), default=0)

@@ -1,0 +1,107 @@
+"""A job in containers loses a node or a container, and is rolled back in those that are left."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.containers.lost_nodes import Ranks
+from tests.engine import eventually
+from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+STAY = "--stay"
+
+
+@pytest.fixture
+def job(engine, make_lab, podman):  # noqa: F811
+    return Ranks(engine, make_lab(nodes=3, nics=1), podman)
+
+
+def test_a_lost_container_is_replaced_and_the_other_stays(job, undisturbed):  # noqa: F811
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    second.remove()
+    first.await_log("stays: it has lost rank 1")
+    third = job.rank(1, "n3", STAY)
+    first.await_log(f"goes on from {snapshot}")
+    assert job.finish() == undisturbed
+    assert [first.wait(), third.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_the_agent_and_a_standby_die_during_a_rollback(engine, make_lab, podman, undisturbed):  # noqa: F811
+    job = Ranks(engine, make_lab(nodes=3, nics=1, etcd=True), podman)
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    job.agents["n1"].kill()
+    second.remove()  # rank 0 fails, and nobody tells its standby what that means
+    eventually("it fails", lambda: "another has ended" in first.logs() or "Error" in first.logs())
+    job.agents["n1"].start()
+    first.await_log("stays: it has lost rank 1")
+    job.agents["n1"].kill()
+    third = job.rank(1, "n3", STAY)
+    third.await_log("waiting for the other containers")
+    third.remove()
+    fourth = job.rank(1, "n2", STAY)
+    job.agents["n1"].start()
+    first.await_log(f"goes on from {snapshot}")
+    assert job.finish() == undisturbed
+    assert [first.wait(), fourth.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_a_spare_takes_rank_0_and_a_new_container_rank_1(job, undisturbed):  # noqa: F811
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    spare = job.rank(2, "n3", STAY)
+    spare.await_log("waiting as a spare")
+    job.power_off("n1", first)  # rank 1 hangs
+    second.await_log("stays: it was ended for a recovery")
+    second.await_log(f"goes on from {snapshot}")
+    job.wait_steps(2)
+
+    second.remove()  # rank 0 fails
+    spare.await_log("stays: it has lost rank 1")
+    third = job.rank(1, "n2", STAY)
+    third.await_log(f"goes on from {snapshot}")
+    assert job.finish() == undisturbed
+    assert [spare.wait(), third.wait()] == [0, 0]
+
+
+@pytest.mark.slow  # it waits for a silent node
+def test_silence_is_not_death_until_recover_says_so(job, undisturbed):  # noqa: F811
+    def recover(*options):
+        return job.engine.run("recover", "train", *job.on_node("n1"), "--proof-timeout", "1s", *options)
+
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    job.power_off("n2", second, confirmed=False)
+    assert recover("--assume-dead", "n2", "--json").json["code"] == "no-replacement-container"
+    third = job.rank(1, "n3", STAY)
+    third.await_log("no proof of death")
+    assert "stays" not in first.logs()
+    report = recover("--assume-dead", "n2", "--json").json
+    assert (report["recovered"], report["snapshot"]) == (True, snapshot), report
+    assert [tree["to"] for tree in report["trees"]] == ["n1", "n3"]
+    assert job.finish() == undisturbed
+    assert [first.wait(), third.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_a_job_that_fails_by_itself_ends_with_its_status(job):
+    fails = '"$@" & until [ -e /out/fail ]; do sleep 0.1; done; exit 42'
+    boxes = [job.rank(0, "n1", STAY), job.rank(1, "n2", STAY, wrapper=fails)]
+    job.snapshot()
+    (job.out / "fail").touch()
+    assert [box.wait() for box in boxes] == [1, 42], [box.logs() for box in boxes]
+
+
+@pytest.mark.slow
+def test_recover_refuses_survivors_that_would_not_stay(job):
+    first, second = job.rank(0, "n1"), job.rank(1, "n2")
+    job.snapshot()
+    job.power_off("n2", second)
+    refusal = job.engine.run("recover", "train", *job.on_node("n1"), "--json").json
+    assert refusal["code"] == "containers-cannot-stay", refusal
+    assert first.running()
