@@ -84,7 +84,7 @@ class StandbyClient:
         if self.container.pod:
             from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event  # slow to import
 
-            reason = EventReason.RESTORED
+            reason = EventReason.ROLLED_BACK if self.stayed else EventReason.RESTORED
             text = f"Rank {self.tree} of {self.job} goes on from snapshot {snapshot}"
             post_event(
                 kubernetes_api(self.settings), self.container.namespace, self.container.pod, reason, text

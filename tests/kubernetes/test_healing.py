@@ -1,4 +1,4 @@
-"""Pods that migrate, on a real Kubernetes of three nodes."""
+"""Pods that migrate, and pods that outlive a node, on a real Kubernetes of three nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
-from cw_snapshot.coordinator.kubernetes.pods import MIGRATING
+from cw_snapshot.coordinator.kubernetes.pods import MIGRATING, OUT_OF_SERVICE
 from tests.kubernetes.cluster import NODES, Kubernetes, until
 from tests.kubernetes.deployment import (
     DEPLOY,
@@ -25,7 +25,9 @@ from tests.kubernetes.deployment import (
     in_agent,
     losses,
     name_of,
+    on_node,
     sensors,
+    wait_for_agents,
 )
 from tests.kubernetes.test_pods import APART, NewTenant, node_of, undisturbed
 
@@ -229,3 +231,34 @@ def test_an_eviction_ends_the_migration_and_saves_the_job(cluster: Kubernetes, t
     cluster.kubectl("uncordon", job.free)
     until("both ranks are restored", lambda: len(job.events("Restored")) == 2)
     job.finish_without_a_failure()
+
+
+def test_the_survivor_of_a_dead_node_is_rolled_back_in_its_pod(
+    cluster: Kubernetes, tenant: NewTenant
+) -> None:
+    team = tenant("bereaved")
+    job = Training(team, "healing-job.yaml")
+    on_node(cluster, job.nodes[0], "take", job.id)
+    dead, taint = job.nodes[0], f"{OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+    try:
+        with cluster.powered_off(dead):
+            # The node controller would say so too, but it is told to be patient with this slow machine.
+            silent = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})
+            cluster.kubectl("patch", "node", dead, "--subresource=status", "-p", silent)
+            cluster.kubectl("taint", "node", dead, taint)
+            (survivor,) = until("the survivor is rolled back", lambda: job.events("RolledBack"))
+            assert survivor == name_of(job.first[1])
+            pods = job.settled()
+            assert [node_of(pod) for pod in pods] == [job.free, job.nodes[1]]
+            assert list(job.events("Restored")) == [name_of(pods[0])]
+            assert pods[1]["status"]["containerStatuses"] == job.first[1]["status"]["containerStatuses"]
+            assert team.finish().count("done") == 2
+    finally:
+        cluster.run("taint", "node", dead, f"{taint}-")
+    assert team.kubectl("get", "jobs", "-o", "jsonpath={.items[0].status.failed}") == ""
+    # The job appends, so the steps after the snapshot are there twice.
+    assert {name: set(lines) for name, lines in losses(team.data).items()} == {
+        name: set(lines) for name, lines in undisturbed(2).items()
+    }
+    cluster.kubectl("wait", "--for=condition=Ready", f"node/{dead}", "--timeout=240s")
+    wait_for_agents(cluster)

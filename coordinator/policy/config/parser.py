@@ -117,7 +117,7 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         if policy.selector.scheduler == "kubernetes" and policy.on_node_loss == "recover":
             yield (
                 ("policies", index),
-                "Kubernetes replaces pods itself; omit on_node_loss",
+                "Kubernetes replaces pods itself; `cw-standby --stay` rolls the others back",
             )
 
 

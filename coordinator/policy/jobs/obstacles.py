@@ -42,7 +42,7 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
     record that outlives their node.
     """
     if job.hosts and job.namespace and RECOVER in actions_of(rules):
-        fix = "let the next pods resume it, and give the job a policy without `on_node_loss`"
+        fix = "start them with `cw-standby --stay`, and give the job a policy without `on_node_loss`"
         return [Obstacle(RECOVER, "pods", "Kubernetes replaces pods, and no policy does", fix)]
     if job.hosts:
         return []

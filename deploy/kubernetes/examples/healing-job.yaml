@@ -1,5 +1,5 @@
-# A job of two pods that Kubernetes replaces one at a time. A pod's ranks can migrate to a new pod.
-# docs/guides/kubernetes.md has the policy.
+# A job of two pods that Kubernetes replaces one at a time. A pod's ranks can migrate to a new pod, and after
+# a node's death the other pod is rolled back where it is. docs/guides/kubernetes.md has the policy.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: gemma, namespace: training}
@@ -29,8 +29,9 @@ spec:
         - name: train
           # Yours. Pin it by digest: ranks move only into the same image.
           image: localhost/training:1
+          # --wait must outlast the time until a dead node's pod is replaced.
           command: [/cws/cw-standby, --job-id, gemma, --nnodes, "2", --node-rank, $(JOB_COMPLETION_INDEX), --gpu,
-                    --on-signal, TERM, --grace, 110s, --]
+                    --stay, --wait, 1h, --on-signal, TERM, --grace, 110s, --]
           args: [torchrun, --nnodes=2, --nproc-per-node=8, --node-rank=$(JOB_COMPLETION_INDEX),
                  --master-addr=gemma-0.gemma, train.py]
           resources: {limits: {nvidia.com/gpu: 8}}
