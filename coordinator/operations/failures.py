@@ -134,6 +134,6 @@ def migration_error(done: OperationResult) -> Exception:
     evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
     evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
     cause = first.message if first else done.barrier.why[0]
-    return MigrationAbortedError(
-        cause=cause, fix=(first and first.fix) or "migrate again.", evidence=evidence
-    )
+    slow = done.barrier.phase is Phase.HOLD and not done.raised  # no node can interrupt that copy
+    otherwise = "if copying GPU memory took too long, raise --max-pause." if slow else "migrate again."
+    return MigrationAbortedError(cause=cause, fix=(first and first.fix) or otherwise, evidence=evidence)

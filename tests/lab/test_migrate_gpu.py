@@ -100,6 +100,32 @@ def test_a_copy_outlasts_the_lease(job: NcclJob) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("nodes")
+def test_after_max_pause_the_others_wait_for_the_gpus_of_the_source(job: NcclJob) -> None:
+    """They wait for longer than `nccl_timeout`, because the source seems to have 4 GiB on its GPU."""
+    smi = job.engine.folder / "fakes/nvidia-smi"
+    smi.write_text(smi.read_text().replace("1024, 0, 1024", "16384, 4096, 12288"))
+    job.start("dp", 1, "n1,n2")
+    job.hurry(5)
+    job.driver_faults.write_text("checkpoint -1 wait")
+    threading.Timer(15, job.driver_faults.unlink).start()
+    done = job.engine.run(*words("n2", "n3"), "--max-pause", "4s", "--force")
+    assert done.code == 4 and "raise --max-pause" in done.out, done
+    job.trains()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_a_worker_may_need_longer_than_max_pause_to_unlock(job: NcclJob) -> None:
+    job.start("dp", 1, "n1,n2")
+    job.driver_faults.write_text("unlock -1 wait")
+    threading.Timer(15, job.driver_faults.unlink).start()
+    report = job.engine.ok(*words("n2", "n3"), "--max-pause", "6s", "--force").json
+    assert not [note for note in report["notes"] if "worker" in note], "its agent has killed it"
+    job.trains()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
 def test_communicators_that_do_not_come_up(job: NcclJob) -> None:
     job.use_stand_in()
     job.start("dp", 1, "n1,n2")
