@@ -119,7 +119,7 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
             --secure-port {port} --endpoint-reconciler-type none --service-cluster-ip-range 10.93.0.0/24
             --tls-cert-file api.pem --tls-private-key-file api.key --service-account-key-file api.pem
             --service-account-signing-key-file api.key --service-account-issuer https://kubernetes.default.svc
-            --token-auth-file tokens.csv --authorization-mode RBAC""",
+            --token-auth-file tokens.csv --authorization-mode RBAC --allow-privileged""",
         )
         server = ApiServer(folder, port, process)
         until("the API server is ready", server.is_ready)
