@@ -30,8 +30,6 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
-_GPU = " gpu="
-
 
 def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
     """Encode a request as the first message to a participant. The caller adds the operation's number (epoch)
@@ -107,7 +105,8 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
 def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
     new = request.addresses or AddressTables({}, {}, {}, {})
     return wire.BeginMove(
-        role=f"{request.role}{_GPU}{request.nccl.total_seconds()}" if request.nccl else request.role,
+        role=request.role,
+        nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
         plan_only=request.plan_only,
         decider=request.decider.node,
         decider_address=request.decider.address,
@@ -149,11 +148,10 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move
-        role, _, seconds = move.role.partition(_GPU)
         return NodeMigrationRequest(
             begin.job,
             begin.tree,
-            MigrationRole(role),
+            MigrationRole(move.role),
             DecidingNode(move.decider, move.decider_address, move.decider_key),
             move.plan_only,
             move.decides,
@@ -162,7 +160,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             move.trust,
             _address_tables(move),
             begin.operation,
-            nccl=timedelta(seconds=float(seconds)) if seconds else None,
+            nccl=timedelta(seconds=move.nccl_seconds) or None,
         )
     told = begin.restore
     request = _restore_from_wire(begin, told)
