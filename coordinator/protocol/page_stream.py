@@ -249,24 +249,35 @@ class PageStreamSender(_StreamEnd):
         """Measure the rate to the migration's destination with data that does not compress, in bytes per
         second, and stop using interfaces that are far slower than the others. Call it before :meth:`send`.
         """
+        lanes = self._lanes
+        whole, rates = self._measure(lanes)
+        best, slow = max(rates.values()), set[str]()
+        for address in (one for one, rate in rates.items() if rate < _TOO_SLOW * best):
+            # On a busy node its threads may only have come late, so it gets a trial of its own.
+            alone, _ = self._measure([lane for lane in lanes if lane.address == address])
+            if alone < _TOO_SLOW * best:
+                slow.add(address)
+                why = f"it carries {alone / 1e6:.0f} MB/s, and another interface {best / 1e6:.0f}"
+                self.notes.append(f"no pages are sent from {address}: {why}")
+        self._use([lane for lane in lanes if lane.address not in slow])
+        return self._measure(self._lanes)[0] if slow else whole
+
+    def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
+        """Return the bytes per second of these lanes together, and by address."""
+        self._use(lanes)
+        for lane in lanes:
+            lane.acknowledged_bytes = 0
         begun = time.monotonic()
-        more = repeat(len, _PROBE_BATCHES * len(self._lanes))
+        more = repeat(len, _PROBE_BATCHES * len(lanes))
         in_time = takewhile(lambda _: time.monotonic() - begun < _PROBE_SECONDS, more)
-        self._send_all(chain([len] * len(self._lanes), in_time), _PROBE, urgent=False)
+        self._send_all(chain([len] * len(lanes), in_time), _PROBE, urgent=False)
 
-        def rate(lanes: Sequence[_Lane]) -> float:
-            seconds = max(lane.acknowledged_at for lane in lanes) - begun
-            return sum(lane.acknowledged_bytes for lane in lanes) / seconds
+        def rate(some: Sequence[_Lane]) -> float:
+            seconds = max(lane.acknowledged_at for lane in some) - begun
+            return sum(lane.acknowledged_bytes for lane in some) / seconds
 
-        used = {lane.address for lane in self._lanes if lane.acknowledged_bytes}
-        rates = {one: rate([lane for lane in self._lanes if lane.address == one]) for one in sorted(used)}
-        best = max(rates.values())
-        slow = [address for address in rates if rates[address] < _TOO_SLOW * best]
-        for address in slow:
-            why = f"it carries {rates[address] / 1e6:.0f} MB/s, and another interface {best / 1e6:.0f}"
-            self.notes.append(f"no pages are sent from {address}: {why}")
-        self._use([lane for lane in self._lanes if lane.address not in slow])
-        return rate(self._lanes)
+        used = sorted({lane.address for lane in lanes if lane.acknowledged_bytes})
+        return rate(lanes), {one: rate([lane for lane in lanes if lane.address == one]) for one in used}
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._send_all(batches, _RAW, urgent=urgent)

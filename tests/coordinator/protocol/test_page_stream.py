@@ -185,3 +185,17 @@ def test_any_frame_in_place_of_a_join_gives_numbers_or_a_connection_error(kind, 
     else:
         with pytest.raises(ConnectionError):
             page_stream._receive(frames, page_stream._JOIN, page_stream._PLACE)
+
+
+@pytest.mark.parametrize(("alone", "used"), [(1e6, {HOST}), (9e8, {HOST, "127.0.0.2"})])
+def test_an_interface_is_left_out_only_if_it_is_slow_by_itself_too(monkeypatch, alone, used):
+    with closing(PageStreamSender(HOST, KEY, ["127.0.0.2"])) as sender, ThreadPoolExecutor(1) as aside:
+        accepted = aside.submit(sender.accept, PATIENT)
+        more = [PagePath("127.0.0.2", sender.ports["127.0.0.2"], "", PATIENT)]
+        PageStreamReceiver(HOST, lambda _: None, lambda _: None).connect(sender.port, KEY, PATIENT, more)
+        accepted.result()
+        trials = iter([(1e9, {HOST: 1e9, "127.0.0.2": 1e6}), (alone, {}), (1e9, {})])
+        monkeypatch.setattr(sender, "_measure", lambda _: next(trials))
+        assert sender.probe() == 1e9
+        assert {lane.address for lane in sender._lanes} == used
+        assert len(sender.notes) == 2 - len(used)
