@@ -92,5 +92,6 @@ def test_the_page_has_the_values_of_the_code() -> None:
         if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMG]iB|)", value))
     }
     del stated["a take's other memory"]  # measured, not set in the code
+    del stated["former addresses in a job's record"]  # follows from the size of a document
     assert stated == wanted
     assert {setting for *_, setting in rows if setting} <= {one.name for one in fields(Settings)}

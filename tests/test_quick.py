@@ -24,6 +24,8 @@ FEATURES = {
     "api", "cache", "certificates", "cluster", "containers", "drill", "encryption", "etcd", "export", "files",
     "gpu", "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report",
     "resume", "s3", "several-runners", "spares", "standby", "users", "witnesses",
+    "cannot-heal", "container-migration", "container-rollback", "gpu-migration", "spare-containers",
+    "standby-caches",
 }  # fmt: skip
 
 

@@ -27,6 +27,7 @@ def moved(done, old):
     assert old.wait() == 0, old.logs()
 
 
+@pytest.mark.quick("container-migration")
 def test_both_ranks_move_and_the_job_is_saved_and_restored(pods, undisturbed):  # noqa: F811
     boxes = [pods.rank("n1", 0), pods.rank("n2", 1)]
     pods.wait_steps(3)

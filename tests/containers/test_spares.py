@@ -40,6 +40,7 @@ def pods(engine, make_lab, podman):  # noqa: F811
     return Counters(engine, make_lab(nodes=2, nics=1), podman, EXCHANGE)
 
 
+@pytest.mark.quick("spare-containers")
 def test_waiting_containers_are_listed_and_a_spare_ends_with_its_job(pods):
     boxes = pods.start_job()
     second, spare = pods.container("n2", 0), pods.container("n2", 2, "--wait", "40s")

@@ -22,6 +22,7 @@ def lab(engine, make_lab):  # noqa: F811
     return make_lab(nodes=2, nics=1)
 
 
+@pytest.mark.quick("standby-caches")
 def test_the_store_is_away(engine, lab, podman, undisturbed):  # noqa: F811
     job = Ranks(engine, lab, podman)
     boxes = [job.rank(0, "n1"), job.rank(1, "n2")]

@@ -18,6 +18,7 @@ def job(engine, make_lab, podman):  # noqa: F811
     return Ranks(engine, make_lab(nodes=3, nics=1), podman)
 
 
+@pytest.mark.quick("container-rollback")
 def test_a_lost_container_is_replaced_and_the_other_stays(job, undisturbed):  # noqa: F811
     first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
     snapshot = job.snapshot()

@@ -59,6 +59,7 @@ def move(job: NcclJob, source: str, destination: str, staying: int) -> Any:
 
 @pytest.mark.usefixtures("nodes")
 @pytest.mark.parametrize(("program", "net"), [("splits", "sockets"), slow("1f1b", "plugin")])
+@pytest.mark.quick("gpu-migration")
 def test_ranks_move_to_other_gpus_and_onto_a_former_node(job: NcclJob, program: str, net: str) -> None:
     if net == "plugin":
         job.use_plugin()

@@ -61,6 +61,7 @@ def ward_in(folder: Path, *fields: str) -> Ward:
     return ward
 
 
+@pytest.mark.quick("cannot-heal")
 def test_a_job_of_one_machine(tmp_path: Path) -> None:
     world, records = World(tmp_path), JobRecords(tmp_path)
     world.file.write_text(POLICY + "    on_node_loss: recover\n")
