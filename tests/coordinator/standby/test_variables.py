@@ -19,15 +19,18 @@ OLDER = {name: value for name, value in NEWER.items() if name != "connects_early
 def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
-    for name in ("open_repository", "admit_to_snapshots", "findings_of", "ClusterJob"):
+    caller.request.stay = caller.request.spare = False
+    for name in ("findings_of", "ClusterJob"):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)
-    monkeypatch.setattr(on_begin, "resume", lambda *_: MagicMock(snapshot="", failed=False))
+    monkeypatch.setattr(on_begin, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
+    caller.records.cluster.find.return_value = None
     monkeypatch.setattr(on_begin, "_send_decision", lambda *_, **told: word.update(told))
     monkeypatch.setattr(
         on_begin, "_start", lambda *_, **how: variables.append(on_begin._variables(caller, **how))
     )
-    on_begin._resume_or_start(caller, [Standby.from_json(NEWER), Standby.from_json(second)], [])
+    standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
+    on_begin._resume_or_start(caller, standbys, [], [], used=False)
     caller.standbys.pop_answer.return_value = word
-    on_begin._wait_for_decision(caller, 0)
+    on_begin._wait_for_decision(caller, MagicMock(), 0)
     assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2
