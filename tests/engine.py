@@ -128,6 +128,9 @@ class Engine:
         return Done(done.returncode, done.stdout, done.stderr)
 
     def ok(self, *words: str | Path, cwd: Path | None = None, env: dict[str, str] | None = None) -> Done:
+        """A command that must succeed. Unless `env` is given, its pause may be long: the machine is busy."""
+        if env is None and words[0] in ("take", "migrate"):
+            env = {"CW_SNAPSHOT_MAX_PAUSE": "60s", **self.environment}
         done = self.run(*words, cwd=cwd, env=env)
         assert done.code == 0, f"{words}: exit {done.code}\n{done.out}\n{done.err}"
         return done

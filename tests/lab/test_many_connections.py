@@ -47,8 +47,8 @@ def test_taken_moved_and_restored_elsewhere(cluster: Cluster) -> None:
     engine = cluster.engine
     engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", *JOB, "16000")
     goes_on(cluster)
-    print(engine.ok("take", "train").out)
-    print(engine.ok("migrate", "train", "--from", "n1", "--to", "n3").out)
+    print(engine.ok("take", "train", env=engine.environment).out)  # within the default limits
+    print(engine.ok("migrate", "train", "--from", "n1", "--to", "n3", env=engine.environment).out)
     goes_on(cluster)
     assert "tcp-outside" not in str(cluster.take("--stop"))
     cluster.restore("latest:train", "n4,n1")

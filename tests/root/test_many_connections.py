@@ -27,7 +27,7 @@ def test_taken_and_restored_with_their_unread_bytes(engine: Engine, count: int) 
     """libnftables aborts at descriptor 1024, and criu holds one for each socket."""
     engine.job("many", [*JOB, str(count)])
     goes_on(engine)
-    engine.take("many")
+    engine.ok("take", "many", env=engine.environment if count > 10_000 else None)  # by the default limit
     goes_on(engine)
     engine.stop("many")
     engine.restore("latest:many")

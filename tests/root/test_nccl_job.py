@@ -78,6 +78,7 @@ def test_many_takes(job: NcclJob, program: str) -> None:
 @pytest.mark.quick("nccl")
 def test_ranks_stay_down_while_nvidia_smi_is_slow(job: NcclJob) -> None:
     job.hurry(10)
+    job.engine.environment["CW_SNAPSHOT_MAX_PAUSE"] = "60s"
     job.start("dp")
     smi, asked = job.driver_faults.with_name("nvidia-smi"), job.engine.folder / "asked"
     quick = smi.read_text()

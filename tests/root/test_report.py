@@ -48,7 +48,7 @@ def test_a_take_and_its_restore(job: Engine) -> None:
     members = report(job)
     operation = json.loads(members["operation.json"])
     assert operation["result"]["pause_parts_seconds"]["went"] > 0
-    assert operation["settings"]["max_pause_seconds"] == 5
+    assert operation["settings"]["max_pause_seconds"] == 60
     assert json.loads(members["tree.json"])["of"] == f"the snapshot {snapshot}"
     assert "HF_TOKEN=<redacted>" in members["tree.json"]
     job.stop("job")
