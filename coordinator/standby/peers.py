@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -49,7 +49,9 @@ def find_remote_standbys(
     """
     cluster = _cluster(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
-    if running := [node for node, facts in awake.items() if caller.job in facts.running_jobs]:
+    running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
+    seen = [] if caller.request.spare or pod_hosts else _last_seen_on(caller, awake, running)
+    if running:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
     if pod_hosts:  # also those whose agent has left the cluster file
         pod_hosts.require_dead(_not_off(caller, [n for n in pod_hosts.nodes if n not in awake]), caller.node)
@@ -61,7 +63,20 @@ def find_remote_standbys(
     hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
     if doubts := silence.reasons_to_wait(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
+    if doubted := [node for node in seen if node in signs]:
+        why = "this container has seen the job there, and goes on only once it is marked as fenced"
+        raise NodesMayRunJobError(job=caller.job, evidence=[f"{node}: {why}" for node in doubted])
     return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
+
+
+def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequence[str]) -> list[str]:
+    """Note and return the nodes that ran the job when they last answered this standby. A container that has
+    waited beside the job, as for a migration, does not show that a scheduler has given them up.
+    """
+    before = caller.standbys.hosts(caller.key)
+    if (seen := sorted({*running, *(node for node in before if node not in awake)})) != before:
+        caller.standbys.remember_hosts(caller.key, seen)
+    return seen
 
 
 def require_off(caller: StandbyClient, silent: Sequence[str]) -> None:

@@ -104,6 +104,16 @@ def test_one_container_changes_node_and_address(pods):
     old.await_log("dialled")
 
 
+@pytest.mark.slow  # it waits for a silent node
+def test_a_container_that_has_waited_beside_the_job_needs_proof_of_death(pods):
+    old = pods.agents["n1"].run(pods.podman, "one", COUNT)
+    assert counts(old), old.logs()
+    new = pods.agents["n2"].run(pods.podman, "one", COUNT)
+    new.await_log("is already running")
+    pods.lab.kill("n1", confirmed=False)
+    new.await_log("n1: this container has seen the job there")
+
+
 @pytest.mark.slow  # it waits for silent nodes
 def test_a_slow_node_keeps_its_job_and_a_dead_one_does_not(pods):
     old = pods.agents["n1"].run(pods.podman, "one", COUNT)
