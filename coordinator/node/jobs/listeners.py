@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.network.netns import network_of
 
 
 def answer(_node: str, settings: Settings, question: ListenersQuestion) -> ListenersAnswer:
@@ -23,10 +24,13 @@ def answer(_node: str, settings: Settings, question: ListenersQuestion) -> Liste
     if tree is None:
         for store in tree_stores(settings.state_dir).values():
             wait_for_remaining_processes(store, job)
+        found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
     else:
-        for member in trees.find(tree_store(settings.state_dir, tree).running(job).root_pid).living:
+        root = tree_store(settings.state_dir, tree).running(job).root_pid
+        for member in trees.find(root).living:
             with suppress(procfs.ProcessGoneError):
                 held.update(one.target for one in procfs.descriptors(member.pid))
-    found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
+        with network_of(root):  # a container may have its own
+            found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
     wanted = (one for one in found if tree is None or f"socket:[{one.inode}]" in held)
     return {"listeners": [f"{one.local}:{one.local_port}" for one in wanted]}
