@@ -149,7 +149,8 @@ def _wait_as_spare(caller: StandbyClient, arrival: Arrival, deadline: float) -> 
     """
     from cw_snapshot.coordinator.standby.spare import JobSight, SpareWatch  # gRPC is slow to import
 
-    caller.log(f"waiting as a spare for any of the {caller.request.trees} containers of {caller.job}")
+    why = f"--node-rank {caller.request.tree} is not below --nnodes {caller.request.trees}"
+    caller.log(f"waiting as a spare for any container of {caller.job}, because {why}")
     arrival.expect()
     watch, attempts, pause = SpareWatch(caller, deadline), _Attempts(caller), 0.0
     while not arrival.wait(pause, deadlines.SPARE_POLL):
