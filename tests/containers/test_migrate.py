@@ -40,6 +40,7 @@ def test_both_ranks_move_and_the_job_is_saved_and_restored(pods, undisturbed):  
     pods.wait_steps(3)
 
     # The record has followed tree 0, whose standby saves the job.
+    first.await_log("has moved into this container")
     os.kill(first.pid, signal.SIGTERM)
     assert [first.wait(), boxes[1].wait()] == [75, 75], first.logs()
     boxes = [pods.rank("n1", 0), pods.rank("n2", 1)]

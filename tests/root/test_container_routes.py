@@ -95,8 +95,8 @@ def test_a_fence_is_switched_and_kept_in_the_container(box):
         with network_of(box.root):
             nft.apply(f"delete table inet {table}\n")
         eventually("both tables are gone", lambda: not box.tables())
-        routes.maintain([box.standby])
-        assert box.tables() == {table, f"{table}-held"}
+        both = {table, f"{table}-held"}  # the killed holder's lock may outlast its table
+        eventually("they are back", lambda: routes.maintain([box.standby]) or box.tables() == both)
 
     box.end_tree()
     eventually("the standby's next tree would find nothing", lambda: not (box.tables() or folder.exists()))
