@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesSto
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.migration.plan import MigrationRequest
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
+from cw_snapshot.coordinator.node.operations.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.placement import Interfaces
@@ -29,16 +30,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode, UsageError
-
-
-class ContainerMigrationError(CwError):
-    """Job {job} runs in a container without cw-standby, which can't be migrated live.
-
-    Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes, with cw-standby.
-    """
-
-    code = "container-stays"
-    exit_code = ExitCode.REFUSED
 
 
 class NoStandbyError(CwError):
@@ -77,7 +68,7 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
     :raises JobNotFoundError: there is no record, and the first source node has no such container.
     """
     known = executor.store.cluster.find(request.job)
-    if known is None or known.owner:  # the id may have been that of several containers before
+    if known is None or known.in_containers:  # the id may have been that of several containers before
         asked = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
         found = _ask(asked, executor.cluster, alone=True)[0]
         if not isinstance(found, CwError):
@@ -171,7 +162,8 @@ class ContainerMoves:
         return after
 
     def destination_part(self, tree: int) -> ContainerPart:
-        return {"alone": self.alone, "standby": self.into[tree].target.key}
+        key = self.into[tree].target.key
+        return {"alone": self.alone, "standby": key, "incarnation": self._job.incarnation}
 
     def first_part(self, after: ClusterJob) -> ContainerPart:
         """Return what the participant needs that has tree 0 after the commit."""

@@ -110,7 +110,7 @@ def _attempt(
                 settle(executor.store.cluster, earlier, executor.cluster)
             job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
         request.check(job)
-        containers = ContainerMoves(request, job, executor, alone=alone) if job.owner else None
+        containers = ContainerMoves(request, job, executor, alone=alone) if job.in_containers else None
         try:
             _Migration(request, job, containers, executor, report, plan_only=plan_only).run(attempt)
             report.notes += attempt.notes
@@ -213,6 +213,7 @@ class _Migration:
             decider=decider,
             plan_only=self._plan_only,
             nccl=self._executor.settings.nccl_timeout if self._request.gpu else None,
+            containers=bool(self._containers),
         )
         node_requests = [node_request(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
         for tree in self._to:

@@ -68,7 +68,7 @@ class MigrationRequest:
             raise UsageError(what=f"job {job.id} runs on {nodes}, not on {', '.join(strangers)}")
         if self.destinations and len(self.destinations) != len(self.sources):
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
-        unfit = self.sources if job.owner else job.nodes  # containers may have networks of their own
+        unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
         if taken := [node for node in self.destinations if node in unfit]:
             raise UsageError(what=f"job {job.id} already runs on {', '.join(taken)}; --to needs other nodes")
 

@@ -28,6 +28,7 @@ class ContainerTree:
     standby: str = ""
     trees: int = 0
     order: RollbackOrder | None = None
+    own_incarnation: int = 0
 
     @property
     def runs(self) -> bool:

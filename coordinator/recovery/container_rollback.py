@@ -79,6 +79,8 @@ class ContainerSurvey:
     migrating: bool
     stopped: bool
     """Whether a user has stopped the incarnation of `loss`."""
+    unused: int
+    """An incarnation number above those of the job's records on the nodes that have answered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,7 @@ class ContainerRollback:
             {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
             any(answer["migrating"] for answer in told.values()),
             bool(loss and known and known.stop_asked and known.incarnation >= loss.incarnation),
+            max((answer["unused"] for answer in told.values()), default=0),
         )
 
     def plan(self, found: ContainerSurvey) -> dict[int, Standby]:
@@ -170,7 +173,7 @@ class ContainerRollback:
         order, marked = found.loss.order or RollbackOrder(), defaultdict[str, list[tuple[int, int]]](list)
         for one in found.seen:
             if one.has_container:
-                marked[one.node].append((one.tree, one.incarnation))
+                marked[one.node].append((one.tree, one.own_incarnation))
         with self.cluster.connect(list(marked)) as clients:
             questions = {
                 node: (clients[node], RollBackQuestion(job=self.job, incarnations=trees, order=order))
@@ -179,7 +182,7 @@ class ContainerRollback:
             answers_of(ask_each(topics.ROLL_BACK, questions))
             ends = {
                 (one.node, one.tree): partial(
-                    clients[one.node].end, self.job, one.tree, timedelta(), one.incarnation
+                    clients[one.node].end, self.job, one.tree, timedelta(), one.own_incarnation
                 )
                 for one in found.seen
                 if one.runs

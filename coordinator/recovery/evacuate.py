@@ -79,7 +79,7 @@ def evacuate(
     request.check(job)
     if namespace_of(job.owner):
         return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
-    if job.owner:
+    if job.in_containers:
         return _into_standbys(request, how, site, progress)
     with _destinations(request, how, job, site, notes) as spares:
         try:

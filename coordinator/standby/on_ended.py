@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left, mark_stayed
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.state import write_json
@@ -23,8 +23,6 @@ def handle_ended(caller: StandbyClient) -> None:
     """
     view = caller.own_tree()
     if (node := caller.standbys.moved_to(caller.key)) is not None:
-        if view:
-            mark_left(view.record)
         _wait_until_unused(caller)
         caller.log(f"{caller.job} has moved to {node or 'another node'}, and goes on there")
         send(caller.connection, "exit 0")

@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.protocol import deadlines
@@ -62,20 +63,24 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
     """
     if (order := rollback_order(record)) is not None:
         return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
-    deadline = time.monotonic() + deadlines.SILENCE.total_seconds()
+    begun = time.monotonic()
     while True:
+        waited = timedelta(seconds=time.monotonic() - begun)  # read first: the last look must begin late
         try:
             found = _rollback(caller).survey()
         except CwError as error:
             caller.log(f"the job's other nodes can't be asked: {error.message}")
             return ""
+        if caller.node in found.errors and waited < deadlines.GIVE_UP:  # our own agent is slow
+            time.sleep(deadlines.RETRY.total_seconds())
+            continue
         if (loss := found.loss) is None or loss.ended or found.stopped:
             return ""
         if (own := loss.survivors.get(caller.tree)) is None or (own.node, own.standby) != _place(caller):
             return ""  # the job has gone on without this container
         if loss.needs_rollback:
             return _why(loss)
-        if time.monotonic() > deadline:
+        if waited > deadlines.SILENCE:
             return ""
         time.sleep(deadlines.RETRY.total_seconds())
 
@@ -177,4 +182,4 @@ def unused_incarnation(caller: StandbyClient, silent: list[str]) -> int:
     """Return a number above those of the job's trees on all nodes. Rollbacks tell incarnations apart by it,
     and without a shared store the job's record may be on a dead node.
     """
-    return max((one.incarnation + 1 for one in _rollback(caller).survey(without=silent).seen), default=0)
+    return _rollback(caller).survey(without=silent).unused

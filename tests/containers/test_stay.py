@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from cw_snapshot.coordinator.node.jobs.rollback_trees import describe
+from cw_snapshot.coordinator.recovery.container_loss import ContainerTree, assess_containers
+from cw_snapshot.coordinator.settings import Settings
 from tests.containers.lost_nodes import Ranks
 from tests.engine import eventually
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
@@ -23,11 +26,47 @@ def test_a_lost_container_is_replaced_and_the_other_stays(job, undisturbed):  # 
     first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
     snapshot = job.snapshot()
     second.remove()
-    first.await_log("stays: it has lost rank 1")
+    first.await_log("this container stays")
     third = job.rank(1, "n3", STAY)
     first.await_log(f"goes on from {snapshot}")
     assert job.finish() == undisturbed
     assert [first.wait(), third.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_rank_that_has_moved_there_and_back_is_no_loss(engine, make_lab, podman, undisturbed):  # noqa: F811
+    """Back on its first node, the tree has a higher incarnation number than the other."""
+
+    def move(old, source, node):
+        new = job.rank(1, node, STAY)
+        new.await_log("waiting for the other containers")
+        engine.ok("migrate", "train", "--from", source, "--to", node, "--max-pause", "100s")
+        assert old.wait() == 0, old.logs()
+        return new
+
+    def assert_whole(*nodes):
+        told = {n: describe(n, Settings(state_dir=job.on_node(n)[1]), {"job": "train"}) for n in nodes}
+        seen = [ContainerTree(node, **one) for node in nodes for one in told[node]["trees"]]
+        assert not assess_containers(2, seen, (), hosts=()).needs_rollback, seen
+
+    job = Ranks(engine, make_lab(nodes=3, nics=1, etcd=True), podman)
+    first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)
+    snapshot = job.snapshot()
+    second.remove()
+    second = job.rank(1, "n2", STAY)
+    first.await_log(f"goes on from {snapshot}")
+    job.wait_steps(2)
+    second = move(move(second, "n2", "n3"), "n3", "n2")
+    assert_whole("n1", "n2", "n3")
+
+    job.power_off("n1", first)  # rank 1 hangs
+    third = job.rank(0, "n3", STAY)
+    second.await_log("stays: it was ended for a recovery")
+    third.await_log(f"goes on from {snapshot}")
+    assert_whole("n2", "n3")
+    assert job.finish() == undisturbed
+    assert [third.wait(), second.wait()] == [0, 0]
 
 
 @pytest.mark.slow

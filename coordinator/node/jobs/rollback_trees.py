@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
 from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
-from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_incarnation
 from cw_snapshot.coordinator.settings import Settings
 
 
@@ -29,10 +29,11 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
         "trees": [
             _tree(tree, view, registry)
             for tree, view in views.items()
-            if (key := view.record.standby) and not has_left(view.record) and registry.moved_to(key) is None
+            if view.record.standby and not has_left(view.record)
         ],
         "waiting": [asdict(one) for one in registry.waiting(job) if registry.stays_with(one.target.key)],
         "migrating": any((store.folder(job) / PREPARED_FILE).exists() for store in stores.values()),
+        "unused": max((store.free_incarnation(job, 0) for store in stores.values()), default=0),
     }
 
 
@@ -40,7 +41,8 @@ def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJ
     record, trees = view.record, registry.stays_with(view.record.standby)
     return {
         "tree": tree,
-        "incarnation": record.incarnation,
+        "incarnation": job_incarnation(record),
+        "own_incarnation": record.incarnation,
         "state": "running" if view.runs else view.state.value,
         "exit_code": view.exit_code,
         "restored_from": record.restored_from,

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE, DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, mark_arrived
 from cw_snapshot.coordinator.state import write_json
 from cw_snapshot.errors import CwError, ExitCode
@@ -173,6 +174,8 @@ class PreparedState:
             self._routes.switch(cast(RouteChanges, self.record.routes))
         elif self._standby:
             StandbyRegistry(self._state_dir).mark_moved(self._standby, self.record.container.get("to", ""))
+            with suppress(CwError, OSError):
+                mark_left(self._store.find(self.record.job).record)
         if self._role is MigrationRole.DESTINATION:
             self.tree.unlock()
             if self._standby and self._store.knows(self.record.job):

@@ -114,7 +114,7 @@ class DestinationParticipant(MigrationParticipant):
         _, self._own = self._store.next_incarnation(self._request.job, record["incarnation"])
         self._log = container_log(self._own) if self._into else Path(record["log"])
         if self._into:
-            mark_arriving(self._own)
+            mark_arriving(self._own, self._container["incarnation"])
         make_private_dir(self._log.parent)
         size = DeadlineInputs(self._source["processes"], 0, len(self._source["outline"]["sockets"]))
         return MigrationTarget(

@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.node.lease_guard_start import lease_of
 from cw_snapshot.coordinator.node.migration.gpu_pause import predict_gpu_pause
 from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
 from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.operations.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.node.operations.take_predictor import TakePredictor
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -53,6 +54,8 @@ class SourceParticipant(MigrationParticipant):
             self._use_own_store()
         self._record = self._store.running(request.job)
         if self._record.standby:
+            if not request.containers:  # after any other refusal, an older `--or-restart` would stop the job
+                raise ContainerMigrationError(job=request.job)
             self._container["standby"] = self._record.standby
         tree = trees.find(self._record.root_pid)
         self._job = tree_size.read(tree)

@@ -29,6 +29,17 @@ class MigrationRefusedError(CwError):
         super().__init__(evidence=[str(finding) for finding in merge_similar(findings)])
 
 
+class ContainerMigrationError(CwError):
+    """Job {job} runs in a container, and migrates live only behind cw-standby and by a command of the agents'
+    release.
+
+    Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes, with cw-standby.
+    """
+
+    code = "container-stays"
+    exit_code = ExitCode.REFUSED
+
+
 def remaining_refusals(findings: list[Finding], *, force: bool) -> list[Finding]:
     """Return the refusals among `findings`, without those that `force` overrides."""
     return [f for f in refusals(findings) if not force or f.code in _NEVER_FORCED]

@@ -33,6 +33,8 @@ class ContainerPart(TypedDict, total=False):
     """The job has one container, so its record is among the jobs of one node."""
     standby: str
     """The standby, as PID-STARTTIME, that gives the tree away or receives it."""
+    incarnation: int
+    """For a destination, the job's."""
     to: str
     """For a source, the destination node."""
     job: dict[str, Any]

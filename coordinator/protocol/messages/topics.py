@@ -114,6 +114,9 @@ class ContainerTreeJson(TypedDict):
 
     tree: int
     incarnation: int
+    """The job's, which all its trees share."""
+    own_incarnation: int
+    """The record's. It is higher if the tree has migrated to a node that had used the job's number."""
     state: str
     exit_code: int | None
     restored_from: str
@@ -131,6 +134,8 @@ class ContainersAnswer(TypedDict):
     """The waiting standbys that have `--stay`."""
     migrating: bool
     """A tree here waits for the outcome of a migration."""
+    unused: int
+    """An incarnation number above those of all the job's records here."""
 
 
 class RollBackQuestion(JobQuestion):

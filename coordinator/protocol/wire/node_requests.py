@@ -70,10 +70,9 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             begin.take.group.CopyFrom(wire.Group(**asdict(request.group)))
         return begin
     if isinstance(request, NodeMigrationRequest):
-        begin.protocol, begin.pause_limit_seconds = (
-            service.GPU_MIGRATION_PROTOCOL if request.gpu else service.MIGRATION_PROTOCOL,
-            settings.pause_limit.total_seconds(),
-        )
+        newer = request.gpu or request.containers
+        begin.protocol = service.GPU_MIGRATION_PROTOCOL if newer else service.MIGRATION_PROTOCOL
+        begin.pause_limit_seconds = settings.pause_limit.total_seconds()
         begin.move.CopyFrom(_migration_to_wire(request))
         return begin
     assert request.addresses is not None, "trees on agents are placed"
@@ -161,6 +160,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             _address_tables(move),
             begin.operation,
             nccl=timedelta(seconds=move.nccl_seconds) or None,
+            containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
         )
     told = begin.restore
     request = _restore_from_wire(begin, told)

@@ -97,6 +97,13 @@ class ClusterJob:
     """The witnesses of the job's lease, in a cluster with a store. If empty, they are the cluster file's."""
 
     @property
+    def in_containers(self) -> bool:
+        """Return whether the job's trees run in containers. A job that `run --user` has started on one
+        machine has an owner too, and keeps it when it is restored onto nodes.
+        """
+        return bool(self.owner) and not self.user
+
+    @property
     def may_run_on(self) -> list[str]:
         """Return the nodes that must confirm that the job has ended before another incarnation begins."""
         return [] if self.stopped else self.nodes

@@ -46,11 +46,19 @@ def mark_saved(record: JobRecord) -> None:
             Path(record.status).with_name(SAVED).touch()
 
 
-def mark_arriving(folder: Path) -> None:
+def mark_arriving(folder: Path, incarnation: int) -> None:
     """Note, in an incarnation's folder, that a migration is rebuilding the tree and may yet be aborted. Call
     it before the tree's record is saved. Until :func:`mark_arrived`, the standby goes on waiting.
+
+    :param incarnation: the job's. The folder has a higher number if the tree has been on this node before.
     """
-    (folder / ARRIVING).touch()
+    write_json(folder / ARRIVING, incarnation, durable=False)
+
+
+def job_incarnation(record: JobRecord) -> int:
+    """Return the incarnation of the job to which a tree in a container belongs."""
+    marks = (read_json(Path(record.status).with_name(name)) for name in (ARRIVING, _ARRIVED))
+    return next((int(number) for number in marks if number is not None), record.incarnation)
 
 
 def mark_arrived(record: JobRecord) -> None:
@@ -228,7 +236,7 @@ class StandbyRegistry:
         return (pid_of(key) and read_json(self._folder / f"{key}.stay")) or 0
 
     def remember_hosts(self, key: str, nodes: Sequence[str]) -> None:
-        """Keep, for a spare, the nodes on which it has last seen its job. They outlast the agent."""
+        """Keep the nodes on which a waiting standby has last seen its job. They outlast the agent."""
         write_json(self._folder / f"{key}.hosts", list(nodes), durable=False)
 
     def hosts(self, key: str) -> list[str]:
