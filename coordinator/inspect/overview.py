@@ -169,7 +169,7 @@ class _OverviewReader:
         job.obstacles = job.stats.obstacles if job.may_run else []
         if any(job.id == record.id and not record.stop_asked for record in self._on_nodes):
             state = HealingStateStore(documents, boot_id()).load(job.id, Instant.now())
-            job.obstacles = state.obstacles
+            job.obstacles = [*job.obstacles, *state.obstacles]
             if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
                 job.outage = state.outage
 

@@ -33,15 +33,18 @@ def unhealed_jobs(
     :param on_nodes: whether to include the jobs on a cluster's nodes.
     """
     own = [view.record.id for view in records.all_running()]
+    local = LocalPolicyState(settings.state_dir)
     for job in own:
         if only in (None, job):
-            yield from _saved(LocalPolicyState(settings.state_dir), SCHEDULES, "story", job)
+            yield from _saved(local, SCHEDULES, "story", job)
     if only in own or not on_nodes:  # a job of this machine needs no store
         return
     try:
         documents = cluster_documents(settings)
         for record in records.cluster.active():
             if only in (None, record.id) and not record.stop_asked:
+                if record.id not in own:  # pods are taken by the runner on their first node
+                    yield from _saved(local, SCHEDULES, "story", record.id)
                 for job, obstacle in _saved(documents, HEALING, "chart", record.id):
                     yield job, obstacle if ordinary_uid() is None else replace(obstacle, message=_FOR_ROOT)
     except CwError as error:

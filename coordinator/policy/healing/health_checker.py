@@ -79,6 +79,10 @@ class HealthReport:
     """Warnings about health checks that did not work, such as a GPU whose temperature can't be read."""
     unknown: set[str] = field(default_factory=set)
     """The nodes whose health could not be checked."""
+    without_nvml: set[str] = field(default_factory=set)
+    """The nodes on which NVML does not work, which is no fault of one without GPUs."""
+    failed: bool = False
+    """Whether the scheduler or the policy's health command could not be asked."""
 
 
 class HealthChecker:
@@ -251,12 +255,15 @@ class HealthChecker:
             ]
             if not readings.complete or (readings.problems and node not in job.nodes and self._has_gpus):
                 found.unknown.add(node)
+            elif readings.problems:
+                found.without_nvml.add(node)
             self._has_gpus |= bool(readings.gpus) and node in job.nodes
         if "drain" in rules.on and nodes:
             try:
                 states = scheduler_of(job, self._settings).states(nodes)
             except CwError as error:
                 found.problems.append(error.message)
+                found.failed = True
             else:
                 found.issues += [
                     HealthIssue(

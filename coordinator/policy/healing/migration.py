@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
@@ -17,7 +18,13 @@ from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
+
+UNEXAMINED = "unexamined"
+"""The topic of the obstacle that a health check does not work."""
 _REASON = "sick node"
+_SHOWN = 4
 _NEW_POD = "a new pod"
 _LOCK_WAIT_ALERT = 600.0
 """How many seconds a migration waits for the job's lock before an alert is sent."""
@@ -76,6 +83,7 @@ class AutoMigration:
         supervisor.issues = [*found.issues, *await self._straggler_issues(job, rules)]
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
+        self._report_unexamined(found)
         if supervisor.issues:
             self._sick_at = supervisor.ticks
             await self._handle_issues(job, rules)
@@ -86,6 +94,18 @@ class AutoMigration:
         if supervisor.whole:
             blind = "".join(f"; warning: {problem}" for problem in found.problems)
             supervisor.log_once("sensors", f"examining its nodes for {', '.join(rules.on)}{blind}")
+
+    def _report_unexamined(self, found: HealthReport) -> None:
+        """Report the checks that do not work. Nodes without NVML count only if the policy is for GPU jobs."""
+        supervisor = self._supervisor
+        nodes = sorted(found.unknown | (found.without_nvml if supervisor.rules.gpu else set()))
+        if supervisor.whole and (nodes or found.failed):
+            silent = [f"no readings from {', '.join(nodes[:_SHOWN])}"] if nodes else []
+            fix = "repair that check, or remove it from `migrate.on`"
+            blocker = Blocker("not-examined", "; ".join([*silent, *found.problems[-_SHOWN:]]), fix)
+            supervisor.report_obstacle(UNEXAMINED, _REASON, "a sick node may go unnoticed", blocker)
+        else:
+            supervisor.reset_log_topics(UNEXAMINED)
 
     async def _straggler_issues(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
         supervisor = self._supervisor

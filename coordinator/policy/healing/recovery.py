@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.policy.config.model import RecoverConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
-from cw_snapshot.coordinator.policy.healing.migration import report_interrupted
+from cw_snapshot.coordinator.policy.healing.migration import UNEXAMINED, report_interrupted
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_REPOSITORY, NO_SPARE, Outage
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
@@ -53,6 +53,8 @@ _SENSOR_TIMEOUT = 60.0
 """For how many seconds after a job has failed the runner keeps trying to read its GPUs' health, to learn
 whether a GPU was the cause. This is long enough for a hanging GPU driver to be recognised as a fault.
 """
+_UNCLEAR_ALERT = 300.0
+"""For how many seconds a job in containers may be neither whole, lost nor ended, before that is reported."""
 _RETRY_INTERVAL = 5.0
 _SLOW_INTERVAL = 60.0
 
@@ -64,6 +66,8 @@ class AutoRecovery:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
         self._alive_at = self._poll_at = self._arm_at = self._check_at = 0.0
+        self._clear_at = 0.0
+        """When the job's state was last known, or an operation was changing it."""
         self._faults: list[HealthIssue] = []
         """The fatal GPU faults found on the job's nodes. A recovery replaces these nodes although their
         agents answer.
@@ -90,6 +94,7 @@ class AutoRecovery:
         if job != self._job:
             self._job, self._alive_at, self._poll_at, self._arm_at = job, supervisor.ticks, 0.0, 0.0
             self._unread_since = self._unproven = None
+            self._clear_at = supervisor.ticks
             supervisor.nodes = job.nodes if job else ()
         if job is None or supervisor.ticks < self._poll_at:
             return
@@ -107,6 +112,7 @@ class AutoRecovery:
                 return
             rules = await self._rules_after_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
+        self._update_obstacles(job, liveness, recovers=rules is not None)
         if rules is None or liveness.ended:
             supervisor.save_state(supervisor.state.unwatched())
         elif liveness.whole:
@@ -116,6 +122,28 @@ class AutoRecovery:
         if liveness.whole and now >= self._check_at:
             self._check_at = now + _SLOW_INTERVAL
             await supervisor.check_spares(job)
+
+    def _update_obstacles(self, job: ClusterJob, liveness: Liveness, *, recovers: bool) -> None:
+        """Report the states of a job in which neither loop does anything for it."""
+        supervisor, blocker = self._supervisor, None
+        known = liveness.whole or liveness.ended or liveness.lost
+        if known or not job.owner or supervisor.checker.is_locked(job.id):
+            self._clear_at = supervisor.ticks
+        if liveness.lost and self._ran and not recovers:
+            what = f"it does not run on {', '.join(liveness.lost)}, or no agent answers there"
+            fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
+            blocker = Blocker("nodes-lost", what, fix)
+        elif supervisor.ticks - self._clear_at > _UNCLEAR_ALERT:
+            what = "its containers' trees differ from this machine's record of it"
+            fix = "run the policy on the node of rank 0, or give the cluster a store; then restart the job"
+            blocker = Blocker("state-unclear", what, fix)
+        if blocker:
+            why = _REASON if recovers else "sick node"
+            supervisor.report_obstacle("unwatched", why, "it is not watched", blocker)
+        else:
+            supervisor.reset_log_topics("unwatched")
+        if liveness.ended:
+            supervisor.reset_log_topics(UNEXAMINED)
 
     def _schedule_next_poll(
         self, job: ClusterJob, liveness: Liveness, now: float, *, watched: bool, recovers: bool

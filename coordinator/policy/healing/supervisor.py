@@ -282,6 +282,7 @@ class JobSupervisor:
             )
             if ended.code or ended.timed_out:
                 found.problems.append(f"the health command failed ({ended.error}): {ended.message}")
+                found.failed = True
             else:
                 others = [issue for issue in self._named if issue.node not in nodes]
                 self._named = [*others, *issues_from_command(ended.printed, set(nodes))]

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -19,10 +19,12 @@ from cw_snapshot.coordinator.inspect.overview import read_overview
 from cw_snapshot.coordinator.inspect.unhealed import unhealed_jobs
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.healing import healer
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport, Liveness
+from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, LocalPolicyState
 from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 from cw_snapshot.coordinator.settings import Settings
@@ -52,9 +54,9 @@ def shown(ward: Ward) -> list[tuple[str, str]]:
     return in_metrics(metrics)
 
 
-def ward_in(folder: Path, *fields: str) -> Ward:
+def ward_in(folder: Path, *fields: str, owner: str = "") -> Ward:
     ward = Ward(folder, *fields)
-    ward.job = replace(ward.job, started=now_text(), owner="uid:1234")
+    ward.job = replace(ward.job, started=now_text(), owner=owner)
     JobRecords(folder).cluster.save(ward.job)
     ward.wait()
     assert shown(ward) == []
@@ -125,6 +127,65 @@ def test_a_lost_node_without_a_spare(tmp_path: Path) -> None:
     assert shown(ward) == []
 
 
+def test_a_policy_that_only_migrates_is_blind_while_a_node_is_lost(tmp_path: Path) -> None:
+    ward = ward_in(tmp_path, "migrate: {on: [nic]}")
+    ward.dead = {"a"}
+    ward.wait(times=3)
+    assert shown(ward) == [("migrate", "nodes-lost")]
+    assert sum("nodes-lost" in line for line in ward.log) == 1
+    ward.dead = set()
+    ward.wait()
+    assert shown(ward) == []
+
+
+def test_a_node_whose_sensors_cannot_be_read(tmp_path: Path) -> None:
+    ward = ward_in(tmp_path)
+    ward.unread = {"b"}
+    ward.wait(times=2)
+    assert shown(ward) == [("migrate", "not-examined")]
+    ward.ended = True
+    ward.wait()
+    assert shown(ward) == []
+
+
+@pytest.mark.parametrize(
+    ("gpu", "report", "blind"),
+    [
+        ("false", HealthReport(without_nvml={"a"}), False),
+        ("true", HealthReport(without_nvml={"a"}), True),
+        ("false", HealthReport(failed=True), True),
+    ],
+)
+def test_other_checks_that_do_not_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpu: str, report: HealthReport, blind: bool
+) -> None:
+    ward = ward_in(tmp_path, f"gpu: {gpu}, migrate: {{on: [gpu, drain]}}")
+    monkeypatch.setattr(ward, "check_health", lambda *_: report)
+    ward.wait()
+    assert shown(ward) == [("migrate", "not-examined")] * blind
+
+
+def test_containers_that_differ_from_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ward = ward_in(tmp_path, owner="uid:1234")
+    monkeypatch.setattr(ward, "liveness", lambda _: Liveness())
+    ward.wait()
+    assert shown(ward) == []
+    ward.wait(times=4)
+    assert shown(ward) == [("recover", "state-unclear")]
+    monkeypatch.undo()
+    ward.wait()
+    assert shown(ward) == []
+
+
+def test_pods_under_on_node_loss(tmp_path: Path) -> None:
+    records = JobRecords(tmp_path)
+    records.cluster.save(ClusterJob("j", 0, ["a", "b"], [], now_text(), owner="kubernetes:ml"))
+    pods = RunningJob("j", 0, 0.0, namespace="ml", hosts=("a", "b"))
+    (obstacle,) = obstacles_of_kind(pods, rules_with("on_node_loss: recover"))
+    LocalPolicyState(tmp_path).write(SCHEDULES, "j", {"story": {"obstacles": [asdict(obstacle)]}})
+    assert in_status(tmp_path) == [obstacle]
+
+
 def test_an_error_that_holds_up_the_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(healer, "_AFTER_ERROR", timedelta())
     monkeypatch.setattr(healer, "_POLL_INTERVAL", timedelta(milliseconds=1))
@@ -143,7 +204,7 @@ def test_an_error_that_holds_up_the_watch(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_user_learns_nothing_of_other_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ward = ward_in(tmp_path)
+    ward = ward_in(tmp_path, owner="uid:1234")
     ward.sick, ward.dead = {"a"}, set(SPARES)
     ward.wait()
     assert "does not answer" in in_status(tmp_path)[0].message
