@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
 from cw_snapshot.coordinator.recovery.pod_migration import migrate_pods
-from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
@@ -37,6 +37,8 @@ _RESTART_WOULD_FAIL = (
 """The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
 spares, would fail too.
 """
+_NO_RESTART = "--or-restart can't restart containers: only their scheduler can, after `take --stop`"
+_NOT_LIVE = "with --or-restart, GPUs migrate live only if you add --live-gpu"
 
 
 class NotRestartedError(CwError):
@@ -77,10 +79,15 @@ def evacuate(
     if not alone and jobs.open_migration(job.id):
         job = current_record(jobs, job, site.cluster)
     request.check(job)
-    if namespace_of(job.owner):
-        return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
     if job.in_containers:
-        return _into_standbys(request, how, site, progress)
+        try:
+            if namespace_of(job.owner):
+                return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
+            return _into_standbys(request, how, site, progress)
+        except CwError as error:
+            if how.or_restart and error.exit_code is ExitCode.REFUSED and error.code != "busy":
+                error.evidence += [_NO_RESTART, *([_NOT_LIVE] if how.gpu and not request.gpu else [])]
+            raise
     with _destinations(request, how, job, site, notes) as spares:
         try:
             chosen = replace(request, destinations=list(spares.values()))
@@ -106,6 +113,8 @@ def _into_standbys(
     """Migrate a job in containers. Its destinations have been scheduled already, so no scheduler is asked,
     and only new containers could restart it.
     """
+    if how.if_idle and request.destinations:
+        require_no_other_job(request.job, site.cluster, request.destinations)
     report = migrate(request, site, progress, plan_only=how.plan_only)
     for node in request.sources:
         if how.drain is not None and not how.plan_only:

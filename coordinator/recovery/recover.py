@@ -52,7 +52,7 @@ from cw_snapshot.coordinator.recovery.lost_trees import (
 )
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
-from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
@@ -358,6 +358,8 @@ class Recovery:
         self._still_running(found.survey)
         chosen = rollback.plan(containers)
         assert containers.loss is not None
+        if request.if_idle and (named := {one.node for one in chosen.values()} & set(request.spares)):
+            require_no_other_job(job.id, self._cluster, named)
         nodes = [(chosen.get(t) or containers.loss.survivors[t]).node for t in range(len(job.nodes))]
         self._timer.lap("spares")
         report.snapshot = commit.snapshot

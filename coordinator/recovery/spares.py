@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.jobs import vacant_nodes
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
 from cw_snapshot.coordinator.cluster_store.interface import Hold, this_process
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
@@ -53,6 +53,16 @@ def spare_candidates(
     waiting = [o for o in others if not o.stop_asked and (o.leaving or not awake.issuperset(o.nodes))]
     awaited = {node for other in waiting for node in other.nodes}
     return {n: reasons[n] for n in sorted(reasons, key=lambda n: (n in awaited, n in left, n in named))}
+
+
+def require_no_other_job(job: str, cluster: Cluster, nodes: Collection[str]) -> None:
+    """Apply --if-idle to the nodes of waiting containers, which may run other trees of the same job.
+
+    :raises NoSpareError: one of them runs another job.
+    """
+    answers = answers_of(describe_nodes(job, cluster.only(nodes), nodes))
+    if busy := [node for node, facts in answers.items() if set(facts.running_jobs) - {job}]:
+        raise NoSpareError(job=job, evidence=reasons_by_node(dict.fromkeys(busy, "runs another job")))
 
 
 def _jobs_on(nodes: set[str], jobs: ClusterJobStore, besides: ClusterJob) -> list[ClusterJob]:

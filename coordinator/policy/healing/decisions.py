@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverCo
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
@@ -29,6 +30,7 @@ _FIXES = {
     "gpu-failed": "run that, or set `recover: {failed_gpus: true}` to have the policy do it",
     "interrupted": "none; the policy tries again after its `cool_down`",
     "no-spares": "free or add a node, or name others in the policy's `spares`",
+    "no-standby": "start a container with cw-standby on a healthy node, as a spare or with that --node-rank",
     "not-recorded": "make room in the state directory",
     "not-watched": "recover it by hand",
     "out-of-moves": "migrate it by hand, or raise `per_hour`",
@@ -136,6 +138,30 @@ class Blocker:
         message, _, fix = self.message.partition(" Fix: ")
         fix = fix or self.fix or _FIXES.get(self.code, "run `cw-snapshot doctor`, and read the runner's log")
         return Obstacle(action, self.code, message, fix)
+
+
+def pair_with_standbys(
+    nodes: Sequence[str], sources: Sequence[str], standbys: Sequence[Standby]
+) -> dict[str, str]:
+    """Return, for as many of `sources` as have one, a node on which a standby waits for each of its trees.
+
+    Each node is used once. Those without a part of the job come first, then those that cost fewest spares.
+
+    :param nodes: the node of each tree.
+    """
+    # Trees in the network of one node can't be told apart by address.
+    usable = [one for one in standbys if one.node not in nodes or one.target.interfaces is not None]
+    free, pairs = sorted({one.node for one in usable} - set(sources)), {}
+    for source in sources:
+        trees, costs = {tree for tree, node in enumerate(nodes) if node == source}, {}
+        for node in free:
+            there = [one for one in usable if one.node == node]
+            if (needed := len(trees - {one.tree for one in there})) <= sum(one.spare for one in there):
+                costs[node] = (node in nodes, needed)
+        if costs:
+            pairs[source] = min(costs, key=costs.__getitem__)
+            free.remove(pairs[source])
+    return pairs
 
 
 def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:

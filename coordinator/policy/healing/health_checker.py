@@ -13,7 +13,8 @@ from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
@@ -26,12 +27,14 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
 )
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
-from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.recovery import spares
+from cw_snapshot.coordinator.recovery.container_loss import ContainerTree
 from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -316,6 +319,29 @@ class HealthChecker:
         found = spares.spare_candidates(job, self._jobs, survey_nodes(job.id, cluster, nodes), nodes)
         return found | {node: "is not in the cluster file" for node in nodes if node not in cluster.nodes}
 
+    def waiting_standbys(self, job: ClusterJob) -> list[Standby]:
+        """Return the containers that wait for a tree of this job."""
+        found = waiting_standbys(job.id, self._cluster())
+        return [one for one in found if (one.target.owner, one.trees) == (job.owner, len(job.nodes))]
+
+    def out_of_service(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
+        """Return those of the nodes that the job's scheduler has drained or knows to be off, and why."""
+        states = scheduler_of(job, self._settings).states(nodes) if nodes else {}
+        return {
+            node: f"is {'off' if state.off else 'drained'} ({state.reason})"
+            for node, state in states.items()
+            if state.draining or state.off
+        }
+
+    def trees_without_stay(self, job: ClusterJob) -> list[int]:
+        """Return the running trees whose containers would not stay for a rollback."""
+        with self._cluster().connect(job.nodes) as clients:
+            questions = {node: (client, JobQuestion(job=job.id)) for node, client in clients.items()}
+            answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
+        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+        seen = (ContainerTree(node, **one) for node, answer in told.items() for one in answer["trees"])
+        return sorted(one.tree for one in seen if one.runs and one.owner == job.owner and not one.trees)
+
     def silent_nodes(self, job: ClusterJob) -> list[str]:
         awake = survey_nodes(job.id, self._cluster(), job.nodes).awake
         return [node for node in dict.fromkeys(job.nodes) if node not in awake]
@@ -341,14 +367,10 @@ class HealthChecker:
 
         :param named: the policy lists its spares by name. Otherwise no reasons are returned.
         """
-        scheduler = scheduler_of(job, self._settings)
         if named and healthy:
-            unfit = {
-                node: f"is {'off' if state.off else 'drained'} ({state.reason})"
-                for node, state in scheduler.states(healthy).items()
-                if state.draining or state.off
-            }
+            unfit = self.out_of_service(job, healthy)
             return [node for node in healthy if node not in unfit][:count], unfit
+        scheduler = scheduler_of(job, self._settings)
         for fewer in range(min(count, len(healthy)), 0, -1):
             try:
                 return [n for n in scheduler.spares(fewer, idle=healthy, plan_only=True) if n in healthy], {}

@@ -139,6 +139,8 @@ class AutoMigration:
             blocker = sources
         elif namespace_of(job.owner):
             blocker = await self._migrate_pods(job, sources, rules)
+        elif job.in_containers:
+            blocker = await self._migrate_containers(job, sources, rules)
         else:
             spares, blocker = await supervisor.choose_spares(job, len(sources))
             if (
@@ -169,6 +171,25 @@ class AutoMigration:
         with supervisor.reserve(()):
             return await self._migrate(job, dict.fromkeys(sources, _NEW_POD), rules)
 
+    async def _migrate_containers(
+        self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
+    ) -> Blocker | None:
+        """Migrate into waiting standbys. Containers can't be stopped and restored instead."""
+        supervisor = self._supervisor
+        if supervisor.rules.gpu and not rules.live_gpu:
+            fix = "set `migrate.live_gpu`, or have the scheduler restart the job"
+            return Blocker("container-gpus", f"containers with GPUs can only migrate live. Fix: {fix}")
+        if rules.live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
+            what = "a live migration of GPUs may lose the job, and it has no snapshot yet"
+            return Blocker("no-snapshot", f"{what}. Fix: `cw-snapshot take {job.id} --gpu`")
+        pairs, blocker = await supervisor.choose_standbys(job, sources)
+        if not (supervisor.open and supervisor.whole) or supervisor.checker.find_job(job.id) != job:
+            return None
+        if not pairs:
+            return blocker
+        with supervisor.reserve(()):
+            return await self._migrate(job, pairs, rules)
+
     def _wait_for_lock(self) -> Blocker | None:
         supervisor, self._waits = self._supervisor, True
         if supervisor.queued_at is None:
@@ -186,8 +207,8 @@ class AutoMigration:
         issues = [issue for issue in supervisor.issues if issue.node in spares]
         evidence = [str(issue) for issue in issues]
         words = ["migrate", job.id, "--from", ",".join(spares)]
-        words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values()), "--if-idle"]
-        words += ["--or-restart"]
+        words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
+        words += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
         if rules.live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT
@@ -207,7 +228,7 @@ class AutoMigration:
         if ended.error == "busy":  # a take is under way; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
             return self._wait_for_lock()
-        if ended.error == "no-spare":  # another command was faster to the spare; the job was not touched
+        if ended.error in ("no-spare", "no-standby"):  # it has gone meanwhile; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
             return Blocker(ended.error, ended.message_with_fix)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 RECOVERING = "recovering"
 NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
 """The error codes with which a recovery says that it has too few spares."""
+NO_CONTAINER, CANNOT_STAY = "no-replacement-container", "containers-cannot-stay"
 NO_PROOF = ("death-unproven", "no-majority")
 NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
 _GIVEN_UP = ("out-of-tries", "not-watched")
@@ -63,6 +64,10 @@ class Outage:
         elif code in NO_SPARE:
             waits_for = "a spare" if len(self.nodes) == 1 else "spares"
             words += ["--spares", ",".join(["NODE"] * len(self.nodes))]
+        elif code == NO_CONTAINER:
+            waits_for, words = "a container for each lost rank", []
+        elif code == CANNOT_STAY:
+            waits_for, words = "new containers for all ranks", []
         elif code in _GIVEN_UP:
             waits_for = "you: it does not try again"
         elif code in NO_REPOSITORY:

@@ -13,13 +13,19 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.model import RecoverConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.migration import UNEXAMINED, report_interrupted
-from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_REPOSITORY, NO_SPARE, Outage
+from cw_snapshot.coordinator.policy.healing.outages import (
+    CANNOT_STAY,
+    NO_CONTAINER,
+    NO_PROOF,
+    NO_REPOSITORY,
+    NO_SPARE,
+    Outage,
+)
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -31,7 +37,10 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
 
 _REASON = "node loss"
-_TRANSIENT_REFUSALS = (*NO_SPARE, *NO_PROOF, *NO_REPOSITORY, "nothing-to-recover-from", "not-leader")
+_TRANSIENT_REFUSALS = (
+    *(*NO_SPARE, *NO_PROOF, *NO_REPOSITORY, NO_CONTAINER, CANNOT_STAY),
+    *("nothing-to-recover-from", "not-leader"),
+)
 """The error codes with which `cw-snapshot recover` refuses without touching the job, for a cause that may go
 away. Such refusals don't count towards the policy's limit on recovery attempts.
 """
@@ -77,6 +86,8 @@ class AutoRecovery:
         self._witnesses = WitnessWatch(supervisor)
         self._unproven: tuple[float, Blocker] | None = None
         """When `recover` last gave up waiting for proof of death, and its reason."""
+        self._cannot_stay: Blocker | None = None
+        """Why `recover` has refused the job's containers. Only new ones change that."""
 
     def _watches(self, job: ClusterJob) -> bool:
         return self._supervisor.state.watched == job.incarnation or self._supervisor.state.unfinished
@@ -93,7 +104,7 @@ class AutoRecovery:
             job = supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
         if job != self._job:
             self._job, self._alive_at, self._poll_at, self._arm_at = job, supervisor.ticks, 0.0, 0.0
-            self._unread_since = self._unproven = None
+            self._unread_since = self._unproven = self._cannot_stay = None
             self._clear_at = supervisor.ticks
             supervisor.nodes = job.nodes if job else ()
         if job is None or supervisor.ticks < self._poll_at:
@@ -122,12 +133,25 @@ class AutoRecovery:
         if liveness.whole and now >= self._check_at:
             self._check_at = now + _SLOW_INTERVAL
             await supervisor.check_spares(job)
+            await self._check_stay(job)
+
+    async def _check_stay(self, job: ClusterJob) -> None:
+        """Say before any loss that a job's containers could not be rolled back."""
+        supervisor, trees = self._supervisor, []
+        if job.in_containers and supervisor.rules.recover:
+            trees = await supervisor.in_thread(supervisor.checker.trees_without_stay, job)
+        if trees:
+            what = f"rank {', '.join(map(str, trees[:8]))} runs without `cw-standby --stay`"
+            blocker = Blocker(CANNOT_STAY, what, "give all its containers `--stay` at their next start")
+            supervisor.report_obstacle(CANNOT_STAY, _REASON, "it could not be recovered", blocker)
+        else:
+            supervisor.reset_log_topics(CANNOT_STAY)
 
     def _update_obstacles(self, job: ClusterJob, liveness: Liveness, *, recovers: bool) -> None:
         """Report the states of a job in which neither loop does anything for it."""
         supervisor, blocker = self._supervisor, None
         known = liveness.whole or liveness.ended or liveness.lost
-        if known or not job.owner or supervisor.checker.is_locked(job.id):
+        if known or not job.in_containers or supervisor.checker.is_locked(job.id):
             self._clear_at = supervisor.ticks
         if liveness.lost and self._ran and not recovers:
             what = f"it does not run on {', '.join(liveness.lost)}, or no agent answers there"
@@ -143,7 +167,7 @@ class AutoRecovery:
         else:
             supervisor.reset_log_topics("unwatched")
         if liveness.ended:
-            supervisor.reset_log_topics(UNEXAMINED)
+            supervisor.reset_log_topics(UNEXAMINED, CANNOT_STAY)
 
     def _schedule_next_poll(
         self, job: ClusterJob, liveness: Liveness, now: float, *, watched: bool, recovers: bool
@@ -160,7 +184,8 @@ class AutoRecovery:
         )
 
     def _on_all_running(self, job: ClusterJob, rules: RecoverConfig, now: float) -> None:
-        supervisor, outage, self._unproven = self._supervisor, self._supervisor.state.outage, None
+        supervisor, outage = self._supervisor, self._supervisor.state.outage
+        self._unproven = self._cannot_stay = None
         if outage and job.incarnation > outage.incarnation and job.restored_from:
             self._report_found(job, outage)
         state = supervisor.state
@@ -201,7 +226,7 @@ class AutoRecovery:
         A failure on nodes that all answer would otherwise count as the job's own end.
         """
         supervisor, moves = self._supervisor, self._supervisor.rules.migrate
-        if not (moves and moves.live_gpu) or namespace_of(job.owner):  # the next pods restore it
+        if not (moves and moves.live_gpu) or job.in_containers:  # the next containers restore it
             return False
         supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
         await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
@@ -217,7 +242,7 @@ class AutoRecovery:
         supervisor, rules = self._supervisor, self._supervisor.rules.recover
         if (
             liveness.lost
-            and not namespace_of(job.owner)
+            and not job.in_containers
             and (rules or job.leaving or not await supervisor.in_thread(supervisor.checker.silent_nodes, job))
         ):
             return rules or RecoverConfig()
@@ -277,7 +302,8 @@ class AutoRecovery:
         if blocker is None:
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
-                blocker = await self._still_unproven(job) or await self._recover(job, evidence, rules)
+                blocker = self._cannot_stay or await self._still_unproven(job)
+                blocker = blocker or await self._recover(job, evidence, rules)
             state = supervisor.state
         else:
             by_hand = " ".join(["cw-snapshot recover", job.id, *self._broken_option()])
@@ -312,10 +338,13 @@ class AutoRecovery:
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
     ) -> Blocker | None:
         supervisor = self._supervisor
-        spares, too_few = await supervisor.choose_spares(job, len(supervisor.lost))
+        # Containers go into those that wait for them, which `recover` finds.
+        spares, too_few = list[str](), None
+        if not job.in_containers:
+            spares, too_few = await supervisor.choose_spares(job, len(supervisor.lost))
         with supervisor.reserve(spares):
             # A node that has rebooted needs no spare.
-            if len(spares) < len(supervisor.lost):
+            if too_few and len(spares) < len(supervisor.lost):
                 silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)
                 if len(spares) < len({*silent, *self._broken}):
                     return too_few
@@ -330,6 +359,8 @@ class AutoRecovery:
             if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
                 words += ["--drain", str(self._faults[0])]
             words += ["--to", ",".join(spares), "--if-idle"] if spares else []
+            if job.in_containers and supervisor.rules.spares:
+                words += ["--spares", ",".join(supervisor.rules.spares)]
             words += ["--files", rules.files] if rules.files else []
             before, waited = supervisor.state, supervisor.ticks - self._alive_at
             outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
@@ -344,6 +375,8 @@ class AutoRecovery:
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
         elif ended.error == "death-unproven":
             self._unproven = supervisor.ticks, blocker
+        elif ended.error == CANNOT_STAY:
+            self._cannot_stay = blocker
         waits = ended.error in (*_TRANSIENT_REFUSALS, *_STORE_FAULTS)
         if not recovered and (ended.code == 0 or ended.error == "busy" or waits):
             supervisor.save_state(
@@ -388,7 +421,8 @@ class AutoRecovery:
             report.redone_seconds, report.death_to_running_seconds = redone, down
             state = replace(state, redone_seconds=redone, outage_seconds=down)
             parts += [f"down for at least {down:.1f} s", f"about {redone_text(redone, None)} of work to redo"]
-        parts.append("by an earlier runner's command, or by hand" if state.recovering else "by hand")
+        others = "by its containers, or by hand" if job.in_containers else "by hand"
+        parts.append("by an earlier runner's command, or by hand" if state.recovering else others)
         supervisor.log(f"recovered from the snapshot {job.restored_from}: {'; '.join(parts)}")
         state = state.with_count("recover:ok") if state.recovering else state
         supervisor.report_success(state, _REASON, outage.evidence, "recover", asdict(report))

@@ -312,15 +312,7 @@ class JobSupervisor:
         idle = [node for node, why in candidates.items() if not why]
         taken = {node: why for node, why in candidates.items() if why}
         unfit, others = (taken, []) if named else ({}, reasons_by_node(taken))
-        for supervisor in self.shared.supervisors.values():
-            left = decisions.quarantined_nodes(supervisor.state, self.ticks)
-            unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
-        if self.rules.migrate:
-            found = await self.check_health(
-                job, [node for node in idle if node not in unfit], self.rules.migrate
-            )
-            unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")
-            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in found.issues}
+        unfit |= await self._unhealthy(job, idle)
         async with self.shared.choosing:
             unfit |= dict.fromkeys(sorted(self.shared.reserved), "is about to get a job")
             for supervisor in self.shared.supervisors.values():
@@ -345,6 +337,41 @@ class JobSupervisor:
         return chosen, Blocker(
             "no-spares", "; ".join([f"{count} needed, {len(chosen)} healthy and free", *why])
         )
+
+    async def choose_standbys(
+        self, job: ClusterJob, sources: Sequence[str]
+    ) -> tuple[dict[str, str], Blocker]:
+        """Choose a healthy node with waiting containers for as many of `sources` as have one. Return them by
+        source, and the reason to report if there is none.
+
+        Those containers are the job's own, so their nodes need not be idle, and no other job can take them.
+        """
+        waiting, named = await self.in_thread(self.checker.waiting_standbys, job), self.rules.spares
+        nodes = sorted({one.node for one in waiting})
+        unfit = {node: "is not among the policy's spares" for node in nodes if named and node not in named}
+        unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in self.issues}
+        unfit |= await self.in_thread(self.checker.out_of_service, job, nodes)
+        unfit |= await self._unhealthy(job, [node for node in nodes if node not in unfit])
+        fit = [one for one in waiting if one.node not in unfit]
+        # After a failure, the others get their turn.
+        untried = [one for one in fit if one.node not in self.failed_on]
+        pair = partial(decisions.pair_with_standbys, job.nodes, sources)
+        ranks = ", ".join(str(tree) for tree, node in enumerate(job.nodes) if node in sources)
+        why = [f"no container waits for rank {ranks} on a healthy node"]
+        why += _reasons({node: unfit[node] for node in nodes if node in unfit})
+        return pair(untried) or pair(fit), Blocker("no-standby", "; ".join(why))
+
+    async def _unhealthy(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
+        """Return those of the nodes that are sick or may be, and all that a job has just left, with why."""
+        unfit: dict[str, str] = {}
+        for supervisor in self.shared.supervisors.values():
+            left = decisions.quarantined_nodes(supervisor.state, self.ticks)
+            unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
+        if self.rules.migrate:
+            found = await self.check_health(job, [n for n in nodes if n not in unfit], self.rules.migrate)
+            unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")
+            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in found.issues}
+        return unfit
 
     def _needs_nodes(self, since: float) -> bool:
         """Return whether this job's nodes must not become another job's spares, although they were found idle

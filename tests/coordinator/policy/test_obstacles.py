@@ -205,11 +205,11 @@ def test_an_error_that_holds_up_the_watch(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_a_user_learns_nothing_of_other_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ward = ward_in(tmp_path, owner="uid:1234")
-    ward.sick, ward.dead = {"a"}, set(SPARES)
+    ward.sick = {"a"}
     ward.wait()
-    assert "does not answer" in in_status(tmp_path)[0].message
+    assert "no container waits" in in_status(tmp_path)[0].message
     monkeypatch.setitem(caller_context.identity, "via", caller_context.SOCKET)
     monkeypatch.setitem(caller_context.identity, "uid", 1234)
     assert in_status(tmp_path, UserJobRecords(tmp_path, 99)) == []
     (own,) = in_status(tmp_path, UserJobRecords(tmp_path, 1234))
-    assert (own.code, "does not answer" in own.message) == ("no-spares", False)
+    assert (own.code, "no container waits" in own.message) == ("no-standby", False)

@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext, Jo
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
 RECOVERED = {
     "recovered": True, "snapshot": "S", "level": "durable", "proofs": {}, "trees": [],
@@ -53,6 +54,9 @@ class Ward:
         self.dead: set[str] = set()
         self.ended = self.failed = self.fatal = self.locked = False
         self.unread: set[str] = set()
+        self.standbys: list[Standby] = []
+        self.drained: set[str] = set()
+        self.without_stay: list[int] = []
         self.verdict = Straggler("none")
         self.result = "ok"
         """Or an error code, or `killed`."""
@@ -90,7 +94,10 @@ class Ward:
         return [more.get("code", event) for event, _, more in found]
 
     async def run_command(self, words: Sequence[str], _: JobRules) -> CommandResult:
-        spares = words[words.index("--to") + 1].split(",")
+        if self.job.owner and words[0] == "recover":
+            spares = [one.node for one in self.standbys]
+        else:
+            spares = words[words.index("--to") + 1].split(",")
         assert not set(spares) & (self.sick | self.dead)
         if self.result != "busy":
             self.commands.append((self.time, words))
@@ -142,6 +149,15 @@ class Ward:
 
     def choose_spares(self, _: ClusterJob, count: int, healthy: Sequence[str], **__: Any) -> tuple[Any, Any]:
         return healthy[:count], {}
+
+    def waiting_standbys(self, _: ClusterJob) -> list[Standby]:
+        return self.standbys
+
+    def out_of_service(self, _: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
+        return {node: "is drained" for node in nodes if node in self.drained}
+
+    def trees_without_stay(self, _: ClusterJob) -> list[int]:
+        return self.without_stay
 
     def check_spares(self, *_: Any) -> list[str]:
         return []
