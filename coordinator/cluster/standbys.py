@@ -9,7 +9,18 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class OtherSlurmJobError(CwError):
+    """Job {job} runs in Slurm job {own}, so it can't use a container of Slurm job {other}, which has its own
+    time limit, output and `scancel`. The job was not touched.
+
+    Fix: start spares in the job's own allocation (docs/guides/slurm.md).
+    """
+
+    code = "other-slurm-job"
+    exit_code = ExitCode.REFUSED
 
 
 def standbys_in(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[Standby]:

@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
-from cw_snapshot.coordinator.cluster.standbys import destinations_for, waiting_standbys
+from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, destinations_for, waiting_standbys
 from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.migration.plan import MigrationRequest
@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 
@@ -111,15 +112,17 @@ class ContainerMoves:
         if not named:
             states = Membership.of(self._executor.settings).states(sorted({one.node for one in waiting}))
             waiting = [one for one in waiting if not (states[one.node].draining or states[one.node].off)]
-        chosen = {}
+        chosen, own = {}, job.labels.get(JOB_LABEL)
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
             there = (one for one in waiting if named.get(node, one.node) == one.node)
             if not (fitting := destinations_for(there, tree, job.owner)):
                 others = [f"{s.node}: rank {s.tree} of {s.trees}, owner {s.target.owner}" for s in found]
                 where = named.get(node, "another node that is in service")
                 raise NoStandbyError(job=job.id, tree=tree, where=where, evidence=others)
-            chosen[tree] = fitting[0]
-            waiting.remove(fitting[0])
+            if not (inside := [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]):
+                raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
+            chosen[tree] = inside[0]
+            waiting.remove(inside[0])
         return chosen
 
     def rerouting(self, facts: Mapping[str, wire.NodeFacts]) -> Rerouting:

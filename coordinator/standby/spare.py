@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, describe_nodes_patiently
-from cw_snapshot.coordinator.cluster.standbys import standbys_in
+from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, standbys_in
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, ContainerQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.errors import CwError
@@ -75,6 +78,7 @@ class SpareWatch:
         :raises ContainersIncompleteError: it has not begun within --wait.
         :raises NodesMayRunJobError: its nodes have been silent for as long.
         :raises RemoteError: tree 0's standby could neither start nor restore it.
+        :raises OtherSlurmJobError: it runs in another Slurm job than this spare.
         """
         caller = self._caller
         answer = caller.standbys.pop_answer(caller.key) or {}
@@ -105,9 +109,29 @@ class SpareWatch:
             one = [node for node in self._hosts if node in cluster.nodes][:1]
             if sight_of(job, owner, describe_nodes(job, cluster.only(one), one), one)[0] is JobSight.RUNS:
                 return JobSight.RUNS
-        sight, running = sight_of(job, owner, describe_nodes_patiently(job, cluster)[0], self._hosts)
+        answers = describe_nodes_patiently(job, cluster)[0]
+        sight, running = sight_of(job, owner, answers, self._hosts)
+        for node, facts in answers.items():
+            if not isinstance(facts, CwError) and 0 in facts.running_trees:
+                self._require_same_slurm_job(cluster, node)
         self._saw(running)
         return sight
+
+    def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
+        caller = self._caller
+        if not (other := caller.standby.target.labels.get(JOB_LABEL)):
+            return
+        labels: Mapping[str, str] = {}
+        with suppress(CwError):
+            if caller.records.cluster.shared:
+                labels = known.labels if (known := caller.records.cluster.find(caller.job)) else {}
+            else:
+                with cluster.connect([first_node]) as clients:
+                    question = {0: (clients[first_node], ContainerQuestion(job=caller.job, tree=0))}
+                    record = answers_of(ask_each(CONTAINER, question, only_reads=True))[0]["job"]
+                labels = record["labels"] if record else {}
+        if (own := labels.get(JOB_LABEL, other)) != other:
+            raise OtherSlurmJobError(job=caller.job, own=own, other=other)
 
     def _saw(self, hosts: list[str]) -> None:
         caller = self._caller
