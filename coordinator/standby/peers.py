@@ -50,7 +50,7 @@ def find_remote_standbys(
     cluster = _cluster(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
     running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
-    seen = [] if caller.request.spare or pod_hosts else _last_seen_on(caller, awake, running)
+    seen = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
     if running:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
     if pod_hosts:  # also those whose agent has left the cluster file

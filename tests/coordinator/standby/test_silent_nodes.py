@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.resume.supervised import SupervisedJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import peers
@@ -58,7 +59,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
     with agent_on_loopback(lasting, lasting / "n1") as (file, agent), monkeypatch.context() as short:
         cluster, settings = Cluster.load(file), Settings(lasting / "n2", cluster=file)
         records = JobRecords(settings.state_dir)
-        caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records)
+        caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records, key="1-1")
+        caller.request, caller.standbys = SimpleNamespace(spare=False), StandbyRegistry(settings.state_dir)
+        caller.standbys.bind(os.getpid(), "job")
         handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
         requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, None, requeued=True)
         for name in ("OPTIONAL_NODE_TIMEOUT", "CALL_TIMEOUT"):
@@ -91,6 +94,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         agent.wait()
         short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
         assert peers.find_remote_standbys(caller, SilentNodes(0)) == ([], ["n1"])
+        caller.standbys.remember_hosts(caller.key, ["n1"])
+        with pytest.raises(NodesMayRunJobError, match="n1: this container has seen the job there"):
+            peers.find_remote_standbys(caller, SilentNodes(0))
         records.cluster.save(on_nodes("job"))
         with pytest.raises(NodesMayRunJobError, match="n1: it is up without an agent"):
             peers.find_remote_standbys(caller, SilentNodes(0))
