@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.operations.placement import Interfaces
 from cw_snapshot.coordinator.protocol.messages.containers import (
     CONTAINER,
     ContainerAnswer,
-    ContainerPart,
+    ContainerMigrationInfo,
     ContainerQuestion,
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -164,11 +164,11 @@ class ContainerMoves:
             return replace(after, labels=fields["labels"], ends=fields["ends"])
         return after
 
-    def destination_part(self, tree: int) -> ContainerPart:
+    def destination_part(self, tree: int) -> ContainerMigrationInfo:
         key = self.into[tree].target.key
         return {"alone": self.alone, "standby": key, "incarnation": self._job.incarnation}
 
-    def first_part(self, after: ClusterJob) -> ContainerPart:
+    def first_part(self, after: ClusterJob) -> ContainerMigrationInfo:
         """Return what the participant needs that has tree 0 after the commit."""
         return {"job": asdict(after)} if self._node_keeps_record else {}
 

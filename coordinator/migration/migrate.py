@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
-from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.migration import (
     ContainerInput,
     CutInput,
@@ -326,7 +326,7 @@ class _Migration:
             if any(held):
                 self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
             parts = {
-                t: self._containers.destination_part(t) if self._containers else ContainerPart()
+                t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
                 for t in planned
             }
             arriving = {

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all,
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
-from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollBackQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollbackQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.recovery.container_loss import (
@@ -176,7 +176,7 @@ class ContainerRollback:
                 marked[one.node].append((one.tree, one.own_incarnation))
         with self.cluster.connect(list(marked)) as clients:
             questions = {
-                node: (clients[node], RollBackQuestion(job=self.job, incarnations=trees, order=order))
+                node: (clients[node], RollbackQuestion(job=self.job, incarnations=trees, order=order))
                 for node, trees in marked.items()
             }
             answers_of(ask_each(topics.ROLL_BACK, questions))

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.errors import CwError
 
 
-class Arrival:
+class ArrivalWatch:
     """Watches this node's records for a tree in a waiting standby's container."""
 
     def __init__(self, caller: StandbyClient) -> None:

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
 from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, NotResumedError, ResumeResult, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
-from cw_snapshot.coordinator.standby.arrival import Arrival
+from cw_snapshot.coordinator.standby.arrival import ArrivalWatch
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
@@ -85,7 +85,7 @@ def handle_begin(caller: StandbyClient) -> None:
     _admit_patiently(caller, deadline)
     caller.standbys.pop_answer(caller.key)  # left for an attendant that died
     wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
-    arrival = Arrival(caller)
+    arrival = ArrivalWatch(caller)
     with caller.standbys.announced(caller.standby):
         if caller.request.stay:
             from cw_snapshot.coordinator.standby.stay import watch_for_loss  # gRPC is slow to import
@@ -119,7 +119,7 @@ def _interrupt_on_hangup(caller: StandbyClient) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _wait_for_decision(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
+def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
     caller.log(f"waiting for the other containers of {caller.job}")
     while (answer := caller.standbys.pop_answer(caller.key)) is None:
         late = time.monotonic() > deadline and not caller.is_busy()
@@ -133,7 +133,7 @@ def _wait_for_decision(caller: StandbyClient, arrival: Arrival, deadline: float)
     _start(caller, answer["why"], answer["incarnation"], early=answer.get("connects_early", False))
 
 
-def _coordinate(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
+def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
     attempts, begun, pause = _Attempts(caller), time.monotonic(), 0.0
     while not arrival.wait(pause):
         if "error" in (answer := caller.standbys.pop_answer(caller.key) or {}):
@@ -143,11 +143,11 @@ def _coordinate(caller: StandbyClient, arrival: Arrival, deadline: float) -> Non
         pause = _pause(begun)
 
 
-def _wait_as_spare(caller: StandbyClient, arrival: Arrival, deadline: float) -> None:
+def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
     """Wait for any tree while the job lives. If the job's other containers wait for a restore, and that of
     tree 0 is lost, take its place.
     """
-    from cw_snapshot.coordinator.standby.spare import JobSight, SpareWatch  # gRPC is slow to import
+    from cw_snapshot.coordinator.standby.spare import ObservedJobState, SpareWatch  # gRPC is slow to import
 
     why = f"--node-rank {caller.request.tree} is not below --nnodes {caller.request.trees}"
     caller.log(f"waiting as a spare for any container of {caller.job}, because {why}")
@@ -155,14 +155,14 @@ def _wait_as_spare(caller: StandbyClient, arrival: Arrival, deadline: float) -> 
     watch, attempts, pause = SpareWatch(caller, deadline), _Attempts(caller), 0.0
     while not arrival.wait(pause, deadlines.SPARE_POLL):
         sight = watch.look()
-        if sight is JobSight.LACKS_FIRST:
+        if sight is ObservedJobState.LACKS_FIRST:
             if attempts.succeeds(last=lambda: False):
                 return
-        elif sight is JobSight.ENDED and not arrival.is_under_way():
+        elif sight is ObservedJobState.ENDED and not arrival.is_under_way():
             caller.log(f"{caller.job} has ended, and has not needed this spare")
             send(caller.connection, "refused 0")
             return
-        elif sight is JobSight.RUNS:
+        elif sight is ObservedJobState.RUNS:
             attempts = _Attempts(caller)
         pause = _pause(watch.since)
 

@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.errors import CwError
 
 
-class JobSight(Enum):
+class ObservedJobState(Enum):
     """What the nodes say of a spare's job."""
 
     RUNS = auto()
@@ -43,20 +43,22 @@ class JobSight(Enum):
 
 def sight_of(
     job: str, owner: str, answers: Mapping[str, wire.NodeFacts | CwError], hosts: Collection[str]
-) -> tuple[JobSight, list[str]]:
+) -> tuple[ObservedJobState, list[str]]:
     """Return the state of a job by all nodes' answers, and the nodes that run it.
 
     :param hosts: the nodes on which the job was last seen; none if it has not been.
     """
     awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
     if running := [node for node, facts in awake.items() if job in facts.running_jobs]:
-        return JobSight.RUNS, running
+        return ObservedJobState.RUNS, running
     ranks = [one for one in standbys_in(awake) if one.target.owner == owner and not one.spare]
     if any(facts.restores for facts in awake.values()) or any(one.tree == 0 for one in ranks):
-        return JobSight.GATHERS, []
+        return ObservedJobState.GATHERS, []
     if ranks:
-        return JobSight.LACKS_FIRST if hosts else JobSight.GATHERS, []
-    return JobSight.SILENT if hosts and awake.keys().isdisjoint(hosts) else JobSight.ABSENT, []
+        return ObservedJobState.LACKS_FIRST if hosts else ObservedJobState.GATHERS, []
+    return ObservedJobState.SILENT if hosts and awake.keys().isdisjoint(
+        hosts
+    ) else ObservedJobState.ABSENT, []
 
 
 class SpareWatch:
@@ -67,12 +69,12 @@ class SpareWatch:
 
     def __init__(self, caller: StandbyClient, deadline: float) -> None:
         self._caller, self._deadline = caller, deadline
-        self._sight, self._hosts = JobSight.ABSENT, list[str]()
+        self._sight, self._hosts = ObservedJobState.ABSENT, list[str]()
         self.since = time.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
         self._saw(caller.standbys.hosts(caller.key))
 
-    def look(self) -> JobSight:
+    def look(self) -> ObservedJobState:
         """Ask the nodes about the job.
 
         :raises ContainersIncompleteError: it has not begun within --wait.
@@ -88,27 +90,30 @@ class SpareWatch:
         if (sight := self._ask()) is not self._sight:
             self._sight, self.since = sight, time.monotonic()
         lasted = time.monotonic() - self.since
-        if sight is JobSight.SILENT and lasted > caller.request.wait.total_seconds():
+        if sight is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
             raise NodesMayRunJobError(job=caller.job, evidence=[f"{n}: no answer" for n in self._hosts[:8]])
-        if sight is not JobSight.ABSENT:
+        if sight is not ObservedJobState.ABSENT:
             return sight
         if not self._hosts and time.monotonic() > self._deadline:
             why = ["the job has not begun within --wait, and this container is only a spare"]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
         patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
-        return JobSight.ENDED if self._hosts and lasted > patience else sight
+        return ObservedJobState.ENDED if self._hosts and lasted > patience else sight
 
-    def _ask(self) -> JobSight:
+    def _ask(self) -> ObservedJobState:
         job, owner, path = self._caller.job, self._caller.container.owner, self._caller.settings.cluster
         assert path is not None
         try:
             cluster = Cluster.load(path)  # nodes come and go while a spare waits
         except CwError:  # the file is being replaced, or its store is away
-            return self._sight if self._sight is not JobSight.ABSENT else JobSight.SILENT
-        if self._sight is JobSight.RUNS:
+            return self._sight if self._sight is not ObservedJobState.ABSENT else ObservedJobState.SILENT
+        if self._sight is ObservedJobState.RUNS:
             one = [node for node in self._hosts if node in cluster.nodes][:1]
-            if sight_of(job, owner, describe_nodes(job, cluster.only(one), one), one)[0] is JobSight.RUNS:
-                return JobSight.RUNS
+            if (
+                sight_of(job, owner, describe_nodes(job, cluster.only(one), one), one)[0]
+                is ObservedJobState.RUNS
+            ):
+                return ObservedJobState.RUNS
         answers = describe_nodes_patiently(job, cluster)[0]
         sight, running = sight_of(job, owner, answers, self._hosts)
         for node, facts in answers.items():

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from cw_snapshot.coordinator.protocol.messages.topics import (
-    ContainersAnswer,
     ContainerTreeJson,
+    ContainerTreesAnswer,
     JobQuestion,
     NoAnswer,
-    RollBackQuestion,
+    RollbackQuestion,
 )
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_i
 from cw_snapshot.coordinator.settings import Settings
 
 
-def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainersAnswer:
+def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainerTreesAnswer:
     """Answer the question `containers`. A tree that has migrated away is left out: its end here says nothing
     about the job.
     """
@@ -53,7 +53,7 @@ def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJ
     }
 
 
-def mark(_node: str, settings: Settings, question: RollBackQuestion) -> NoAnswer:
+def mark(_node: str, settings: Settings, question: RollbackQuestion) -> NoAnswer:
     """Answer the question `roll-back`. Other incarnations than those named are left alone."""
     for tree, incarnation in question["incarnations"]:
         record = tree_store(settings.state_dir, int(tree)).find(question["job"]).record

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECO
 from cw_snapshot.coordinator.node.migration import gpu_resume
 from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -57,7 +57,7 @@ class PreparedRecord:
     due: float
     """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
     gpu: GpuRecord | None = None
-    container: ContainerPart = field(default_factory=ContainerPart)
+    container: ContainerMigrationInfo = field(default_factory=ContainerMigrationInfo)
 
 
 class PreparedState:

@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
-from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.migration import (
     ContainerInput,
     CutInput,
@@ -98,7 +98,7 @@ class MigrationParticipant(Participant):
         self._context = context
         self._settings = context.settings
         self._store = context.store
-        self._container: ContainerPart = {}
+        self._container: ContainerMigrationInfo = {}
         self._locks = ExitStack()
         self._decisions = DecisionLog(context.settings.state_dir)
 
@@ -153,7 +153,7 @@ class MigrationParticipant(Participant):
             self._locks.enter_context(job_lock(self._store.lock_path(job), job))
 
     def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | ContainerInput) -> None:
-        self._container |= cast(ContainerPart, data.get("container", {}))
+        self._container |= cast(ContainerMigrationInfo, data.get("container", {}))
         if "routes" in data:
             self._rerouting = data
         elif "most_gpu_bytes" in data:

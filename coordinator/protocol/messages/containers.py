@@ -24,7 +24,7 @@ class ContainerAnswer(TypedDict):
 CONTAINER: Topic[ContainerQuestion, ContainerAnswer] = Topic("container")
 
 
-class ContainerPart(TypedDict, total=False):
+class ContainerMigrationInfo(TypedDict, total=False):
     """What one participant needs to migrate a container. It comes with the input of AHEAD or REBUILD, and is
     kept in the prepared record.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.messages.containers import ContainerPart
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import (
     FindingJson,
@@ -110,14 +110,14 @@ class PreCopyInput(SourcePlanResult):
     """The source's further addresses from which to fetch pages, each with the destination's own address on
     the interface of that name, if it has one.
     """
-    container: NotRequired[ContainerPart]
+    container: NotRequired[ContainerMigrationInfo]
 
 
 @final
 class ContainerInput(TypedDict):
     """What the source of a container's tree is sent with the phase REBUILD."""
 
-    container: ContainerPart
+    container: ContainerMigrationInfo
 
 
 @final
@@ -135,7 +135,7 @@ class RebuildInput(TypedDict):
     """
 
     routes: RouteChanges
-    container: NotRequired[ContainerPart]
+    container: NotRequired[ContainerMigrationInfo]
     unheld: NotRequired[list[Any]]
     """TCP connection ends that criu could not dump, since no descriptor holds them (not yet accepted, or
     closed); each is an `InTransitEnd` as a list.

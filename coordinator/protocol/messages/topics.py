@@ -128,7 +128,7 @@ class ContainerTreeJson(TypedDict):
     order: RollbackOrder | None
 
 
-class ContainersAnswer(TypedDict):
+class ContainerTreesAnswer(TypedDict):
     trees: list[ContainerTreeJson]
     waiting: list[dict[str, Any]]
     """The waiting standbys that have `--stay`."""
@@ -138,7 +138,7 @@ class ContainersAnswer(TypedDict):
     """An incarnation number above those of all the job's records here."""
 
 
-class RollBackQuestion(JobQuestion):
+class RollbackQuestion(JobQuestion):
     incarnations: list[tuple[int, int]]
     """The number and the incarnation of each tree to mark."""
     order: RollbackOrder
@@ -159,8 +159,8 @@ SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
 LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
 START: Topic[StartQuestion, StartAnswer] = Topic("start")
 TREES: Topic[JobQuestion, TreesAnswer] = Topic("trees")
-CONTAINERS: Topic[JobQuestion, ContainersAnswer] = Topic("containers")
-ROLL_BACK: Topic[RollBackQuestion, NoAnswer] = Topic("roll-back")
+CONTAINERS: Topic[JobQuestion, ContainerTreesAnswer] = Topic("containers")
+ROLL_BACK: Topic[RollbackQuestion, NoAnswer] = Topic("roll-back")
 REMOVE: Topic[RemoveQuestion, RemoveAnswer] = Topic("remove")
 
 # -- leases -------------------------------------------------------------------------------
