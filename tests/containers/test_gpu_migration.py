@@ -21,7 +21,7 @@ from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
 
-WAIT = ("--wait", "10m")
+WAIT = ("--stay", "--wait", "10m")
 
 
 class Sums(Training):
@@ -58,8 +58,9 @@ def migrate(job: Training, rank: int, source: str, node: str, gpu: int, *, first
 
 
 def power_off(job: Training, node: str, box: Box) -> None:
+    """Nothing confirms the death, so the containers wait for `recover`."""
     namespaces.batch(["link set eth0 down"], namespace=Path(box.network).name)
-    job.lab.kill(node)
+    job.lab.kill(node, confirmed=False)
     with suppress(ProcessLookupError):
         os.kill(box.pid, signal.SIGKILL)
 
@@ -76,14 +77,19 @@ def tour(job: Training) -> None:
     for lines in losses(job.out).values():
         assert len(lines) == len(set(lines)), "a step was made twice"
 
-    assert job.take_from("n4")["nodes"] == ["n4", "n2"]
+    spare = waiting(job, 2, "n3", gpu=0)
+    taken = job.take_from("n4")
+    assert taken["nodes"] == ["n4", "n2"]
     job.wait_steps(2)
     power_off(job, "n2", job.boxes[1])
-    reached = len(by_step(job.out)[0])
-    job.boxes[0].remove()
-    job.start(*WAIT, n4=3, n3=0)
-    for box in job.boxes:
-        box.await_log("goes on from")
+    reached, job.boxes[1] = len(by_step(job.out)[0]), spare
+    words = ["recover", "train", "--assume-dead", "n2", "--json"]
+    done = job.engine.run(*words, "--state-dir", job.lab.folder / "nodes" / "n4")
+    assert done.code == 0, "\n".join([done.out, *job.logs()])
+    assert (done.json["recovered"], done.json["snapshot"]) == (True, taken["snapshot"])
+    assert [tree["to"] for tree in done.json["trees"]] == ["n4", "n3"]
+    job.boxes[0].await_log("stays: it was ended for a recovery")
+    assert [gpus_of(rank_in(box)) for box in job.boxes] == [{"/dev/nvidia3"}, {"/dev/nvidia0"}]
     while len(by_step(job.out)[0]) <= reached + EPOCH_STEPS:
         job.wait_steps(1)
     assert neighbour.running()
