@@ -54,6 +54,17 @@ class MigratedRanksLostError(CwError):
     exit_code = ExitCode.HARMED
 
 
+class MigratedRanksUnknownError(CwError):
+    """Job {job} was migrated, but it is unknown whether its NCCL communicators came back on {unknown}.
+
+    Fix: see in `cw-snapshot logs {job}` whether it makes steps. If not, `cw-snapshot stop {job}`, then
+    `cw-snapshot restore latest:{job} --nodes {nodes}`.
+    """
+
+    code = "moved-nccl-unknown"
+    exit_code = ExitCode.HARMED
+
+
 class TwoPhaseCommit:
     """Keeps the job's record in step with one migration's commit. The caller holds the job's lock."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigrati
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.migration.commit import (
     MigratedRanksLostError,
+    MigratedRanksUnknownError,
     MigratedTreeLostError,
     TwoPhaseCommit,
     refuse_if_waiting,
@@ -23,6 +24,7 @@ from cw_snapshot.coordinator.migration.plan import (
     MigrationReport,
     MigrationRequest,
 )
+from cw_snapshot.coordinator.migration.ranks import RanksNotUp, await_ranks
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures
@@ -276,11 +278,46 @@ class _Migration:
             if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
                 state, why = "was not migrated", self._done.barrier.why
                 raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
-            raise failures.migration_error(self._done) from self._done.raised
+            aborted = failures.migration_error(self._done)
+            if gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
+                self._refuse_if_ranks_lost(job)
+            raise aborted from self._done.raised
         if self._plan_only:
             self._report.findings += self._too_slow()
-        else:
-            self._refuse_if_lost(job)
+            return
+        if gpu:
+            self._confirm_ranks(job)
+        self._refuse_if_lost(job)
+
+    def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> RanksNotUp:
+        cut, plans = self._done.results(migration_messages.CUT), self._of_sources(migration_messages.PLAN)
+        ranks = {tree: cut.get(self._before[tree], {}).get("ranks", 0) for tree in trees}
+        most_bytes = max(plan["gpu_bytes"] for plan in plans.values())
+        limit = deadlines.nccl_resumed(deadlines.nccl_up(self._executor.settings.nccl_timeout, most_bytes))
+        return await_ranks(job, ranks, self._executor.cluster, limit, alone=self._alone)
+
+    def _confirm_ranks(self, job: ClusterJob) -> None:
+        """After the commit, raise unless all communicators are up. Agents answer for the trees whose worker
+        has not said so.
+        """
+        answers = self._done.results(migration_messages.findings_of(Phase.UP))
+        up = {
+            name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
+        }
+        found = self._await_ranks(job, [tree for tree, name in enumerate(self._after) if name not in up])
+        nodes, evidence = ",".join(job.nodes), [*found.lost.values(), *found.unknown.values()]
+        if found.lost:
+            raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
+        if unknown := ", ".join(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
+            raise MigratedRanksUnknownError(job=job.id, unknown=unknown, nodes=nodes, evidence=evidence)
+
+    def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
+        """After an abort, raise if a tree whose worker has died did not get its communicators back."""
+        trees = [tree for tree, name in enumerate(self._before) if name in self._done.silent]
+        if Phase.CUT in self._done.by_phase and (lost := self._await_ranks(job, trees).lost):
+            nodes = ", ".join(dict.fromkeys(job.nodes[tree] for tree in lost))
+            evidence = [*lost.values(), *self._done.barrier.why]
+            raise MigratedTreeLostError(job=job.id, state="was not migrated", nodes=nodes, evidence=evidence)
 
     def _conclude_record(self, settled: SettledMigration | None) -> ClusterJob:
         """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""

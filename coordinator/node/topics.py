@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
-FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.REMOVE, topics.SOCKETS, REPOSITORY)
+FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.RANKS, topics.REMOVE, topics.SOCKETS, REPOSITORY)
 """The kinds of question that an agent also answers when the coordinator acts for a user other than root. The
 coordinator checks that the job belongs to that user; before removing a job's records, the agent checks again.
 """
@@ -62,6 +62,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node.jobs import listeners
 
         return topics.LISTENERS.answered_by(listeners.answer)
+    if topic == topics.RANKS:
+        from cw_snapshot.coordinator.node.jobs import rank_states
+
+        return topics.RANKS.answered_by(rank_states.answer)
     if topic == topics.REMOVE:
         from cw_snapshot.coordinator.records.jobs import removal
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +13,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
+from cw_snapshot.lab import agents
+from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from tests.engine import Engine
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job, slow
@@ -17,7 +22,7 @@ from tests.lab.conftest import MakeLab
 from tests.lab.faulty import Faulty
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
-PHASES = [phase.value for phase in GPU_MIGRATION][1:-1]
+PHASES = [phase.value for phase in GPU_MIGRATION]
 
 
 @pytest.fixture
@@ -90,6 +95,21 @@ def test_failures_before_the_commit_leave_the_job_training(job: NcclJob) -> None
 
 
 @pytest.mark.slow
+def test_a_driver_too_old_for_other_gpus(
+    job: NcclJob, nodes: Faulty, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.start("dp", 1, "n1,n2")
+    before, nodes.node = gpu_memory(job, 1), "n3"
+    monkeypatch.setenv("FAKE_CUDA_VERSION", "12080")
+    os.kill(agents.agent_pid(nodes.lab.folder, nodes.lab.node("n3")), signal.SIGKILL)
+    nodes.mend("agent")
+    done = job.engine.run(*words("n2", "n3"), "--force")
+    assert (done.code, done.json.get("code")) == (3, "gpu-driver-too-old") and "580" in done.out, done
+    job.trains()
+    assert gpu_memory(job, 1) == before != []
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("nodes")
 def test_a_copy_outlasts_the_lease(job: NcclJob) -> None:
     job.start("dp", 1, "n1,n2")
@@ -141,45 +161,102 @@ def test_communicators_that_do_not_come_up(job: NcclJob) -> None:
 
 
 @pytest.mark.parametrize(
+    ("node", "phase", "code"),
+    [("n3", "switch", "moved-nccl-lost"), slow("n2", "hold", "moved-tree-lost")],
+)
+def test_communicators_fail_after_their_worker_has_died(
+    job: NcclJob, nodes: Faulty, node: str, phase: str, code: str
+) -> None:
+    """All ranks are on one node, so no other worker notices."""
+    job.use_stand_in()
+    job.start("dp", 2, "n2")
+    job.faults.write_text("bootstrap -1 2")
+    nodes.node = node
+    done = nodes.strike("worker", "after", phase, *words("n2", "n3"))
+    assert (done.returncode, json.loads(done.stdout).get("code")) == (10, code), done
+    job.is_gone()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_a_rank_that_does_not_answer_is_no_success(job: NcclJob) -> None:
+    job.use_stand_in()
+    job.start("dp", 1, "n2")
+    job.hurry(3)
+    job.faults.write_text("bootstrap 0 stop")
+    done = job.engine.run(*words("n2", "n3"))
+    assert (done.code, done.json.get("code")) == (10, "moved-nccl-unknown"), done
+    assert "tree 0 on n3" in done.json["evidence"][0] and "is silent" in done.json["evidence"][0]
+
+
+def between(first: str, last: str) -> list[str]:
+    return PHASES[PHASES.index(first) : PHASES.index(last) + 1]
+
+
+PARTIES = {
+    "command kill": PHASES,
+    **{f"{at} {one}": PHASES for at in ("source", "destination", "staying") for one in ("worker", "agent")},
+    "source every=cw-guard": between("ahead", "yield"),
+    "destination every=cw-guard": between("rebuild", "yield"),
+    "staying every=cw-guard": between("open", "yield"),
+    "source every=cw-gpu": between("ahead", "rebuild"),
+    "destination every=cw-gpu": between("ahead", "switch"),
+}
+"""Each party, and the phases at whose end it exists."""
+
+
+@pytest.mark.parametrize(
     "deaths",
     [
         pytest.param(["source worker after yield", "destination worker before go"], id="in-doubt"),
         slow(["source every=cw-gpu after hold", "destination every=cw-gpu before go"]),
-        slow(["source kill before went", "source kill before switch", "staying worker before go"]),
+        slow(["command kill before went", "command kill before switch", "staying worker before go"]),
         *(
-            pytest.param([f"{who} after {phase}" for phase in PHASES], id=who, marks=pytest.mark.slow)
-            for who in (
-                "source kill",
-                *(
-                    f"{at} {one}"
-                    for at in ("source", "destination", "staying")
-                    for one in ("worker", "agent")
-                ),
-                "source every=cw-gpu",
-                "destination every=cw-gpu",
-            )
+            pytest.param([f"{who} after {phase}" for phase in phases], id=who, marks=pytest.mark.slow)
+            for who, phases in PARTIES.items()
         ),
     ],
 )
 @pytest.mark.timeout(900)
 def test_the_job_lives_exactly_once(job: NcclJob, nodes: Faulty, deaths: list[str]) -> None:
     job.start("1f1b", 1, "n1,n2")
-    places = {"source": "n2", "destination": "n3", "staying": "n1"}
+    places = {"source": "n2", "destination": "n3", "staying": "n1", "command": "n1"}
+    if len(deaths) > 3:
+        job.hurry()  # many rows wait for a lease or a limit
     for death in deaths:
         where, victim, side, phase = death.split()
         nodes.node, pid = places[where], job.rank(1)
         done = nodes._strike(victim, side, phase, *words(places["source"], places["destination"]))
         assert victim == "kill" or nodes._struck(victim), (death, done)
         assert done.returncode in (0, 4, -9) or "move-un" in done.stdout, (death, done)
+        if done.returncode == 0:
+            assert {s["state"] for s in NcclRanks(job.processes()).try_send("status")} == {"running"}, death
         nodes.mend(victim)
         job.trains()
         nodes.assert_clean()
         job.wait("one copy is left", lambda: _copies(job) == 1)
         moved = job.rank(1) != pid
         assert done.returncode != (4 if moved else 0), (death, done)
-        print(death, done.returncode, "moved" if moved else "stayed", flush=True)
+        struck = victim == "kill" or nodes.faults.with_suffix(".done").read_text()
+        print(death, done.returncode, "moved" if moved else "stayed", struck, flush=True)
         if moved:
             places["source"], places["destination"] = places["destination"], places["source"]
+    job.ends_well()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_cw_gpu_dies_inside_each_call_of_the_driver(job: NcclJob) -> None:
+    job.start("1f1b", 1, "n1,n2")
+    for call, moves in (("lock", False), ("checkpoint", False), ("restore", False), ("unlock", True)):
+        pid = job.rank(1)
+        job.driver_faults.write_text(f"{call} -1 crash once")
+        done = job.engine.run(*words("n2", "n3"))
+        assert done.code == (0 if moves else 4), (call, done)
+        job.trains()
+        job.wait("one copy is left", lambda: _copies(job) == 1)
+        assert (job.rank(1) != pid) == moves
+    assert len(list(job.driver_faults.parent.glob("driver-faults.*"))) == 4, "each fault leaves a mark"
     job.ends_well()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from typing import TypedDict
 
 from cw_snapshot.errors import CwError
@@ -11,7 +12,7 @@ from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
-from cw_snapshot.snapshot.network.nccl.control import NcclRanks
+from cw_snapshot.snapshot.network.nccl.control import NcclRanks, describe_statuses, polls
 from cw_snapshot.snapshot.take.gpu_rescue import restore_gpu_state
 
 
@@ -66,3 +67,20 @@ def resume_ranks(paused: PausedTree, moved: GpuRecord | None) -> None:
             with suppress(CwError):  # it then fails to come up, and says why
                 NcclRanks([status["pid"]]).readdress(moved["own"], moved["peers"], {})
     ranks.try_send("resume")
+
+
+def kill_if_lost(paused: PausedTree, limit: timedelta) -> list[str]:
+    """Watch the ranks of a resumed tree until they are up. If one can't come up, kill the tree, as its worker
+    would have, and return why. The ranks get no command, since the next operation may begin meanwhile.
+    """
+    tree = living_tree(paused)
+    ranks = NcclRanks(member.pid for member in (tree.living if tree else ()))
+    for _ in polls(limit):
+        statuses = ranks.try_send("status")
+        if lost := [status for status in statuses if status["state"] == "lost"]:
+            if tree := living_tree(paused):
+                trees.kill(tree.members)
+            return describe_statuses(lost)
+        if all(status["state"] != "going-up" for status in statuses):
+            break
+    return []

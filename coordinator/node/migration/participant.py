@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrat
 from cw_snapshot.coordinator.protocol.messages.migration import (
     ContainerInput,
     CutInput,
+    CutResult,
     MigrationCompleteResult,
     PauseResult,
     PhaseFindings,
@@ -175,7 +176,7 @@ class MigrationParticipant(Participant):
         }
         if self._request.gpu:
             common |= {
-                Phase.CUT: self._cut,
+                **migration_messages.CUT.run_by(self._cut),
                 Phase.DOWN: lambda: self._nccl.down(verify=self._request.role is MigrationRole.SOURCE),
                 Phase.LOCK: self._nccl.check_down,
                 **migration_messages.UP.run_by(self._up),
@@ -209,11 +210,12 @@ class MigrationParticipant(Participant):
         self.stopped_since = self._paused_at = time.monotonic()
         self._alarm.start()
 
-    def _cut(self) -> None:
+    def _cut(self) -> CutResult:
         self._reach_decider()
         self._findings += self._nccl.choose_nics()
         self._begin_pause()
         self._nccl.quiesce(self._most_gpu_bytes)
+        return {"ranks": len(self._nccl.ranks.pids)}
 
     def _stop_renewing(self) -> None:
         """Call this before the threads of ranks are held or stopped."""

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -203,7 +204,9 @@ class MigrationWatchdog:
             PreparedRecord,
             PreparedState,
         )
+        from cw_snapshot.coordinator.node.migration.gpu_resume import kill_if_lost
 
+        resolved = False
         with suppress(BusyError), job_lock(path.with_name("lock"), job):
             if not (record := read_record(path, PreparedRecord)):
                 return
@@ -217,6 +220,10 @@ class MigrationWatchdog:
                     f"job {record.job} stays paused here until {node} says whether {record.operation} was "
                     f"committed. If that node is dead: cw-snapshot settle {record.job} --assume-dead {node}"
                 )
+        if resolved and record and record.gpu:
+            why = "; ".join(kill_if_lost(state.tree, timedelta(seconds=record.gpu["seconds"])))
+            if why:
+                self._warn_once(f"job {job} was killed here, after {record.operation}: {why}")
 
     def _warn_once(self, text: str) -> None:
         """Log a warning, unless the same text was logged before."""

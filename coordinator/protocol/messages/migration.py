@@ -58,6 +58,11 @@ class SourceDumpResult(DumpedConnections):
     """
 
 
+class CutResult(TypedDict):
+    ranks: NotRequired[int]
+    """How many processes of the tree have NCCL communicators."""
+
+
 class PauseResult(TypedDict):
     pause_seconds: float
 
@@ -146,6 +151,7 @@ class RebuildInput(TypedDict):
 PLAN: PhaseKey[SourcePlanResult] = PhaseKey(Phase.PLAN)
 PRE_COPY: PhaseKey[TreeFigures] = PhaseKey(Phase.AHEAD)
 SKELETON: PhaseKey[SourceDumpResult] = PhaseKey(Phase.SKELETON)
+CUT: PhaseKey[CutResult] = PhaseKey(Phase.CUT)
 GO: PhaseKey[PauseResult] = PhaseKey(Phase.GO)
 UP: PhaseKey[PauseResult] = PhaseKey(Phase.UP)
 COMPLETE: PhaseKey[MigrationCompleteResult] = PhaseKey(Phase.COMPLETE)

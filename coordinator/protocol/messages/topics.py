@@ -55,6 +55,21 @@ class SocketsAnswer(TypedDict):
     sockets: int
 
 
+class RanksQuestion(TreeQuestion):
+    ranks: int
+    """How many processes with NCCL communicators the tree should have."""
+    alone: bool
+    """The job has one container, so its record is among the node's own."""
+    who: NotRequired[Mapping[str, Any]]
+    """The caller. The agent sets this."""
+
+
+class RanksAnswer(TypedDict):
+    state: Literal["up", "waiting", "lost"]
+    """A tree that has ended with 0 counts as up, and one that has ended otherwise as lost."""
+    evidence: list[str]
+
+
 class ListenersQuestion(JobQuestion):
     tree: int | None
     """None for all processes of the node."""
@@ -156,6 +171,7 @@ class RemoveAnswer(TypedDict):
 
 
 SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
+RANKS: Topic[RanksQuestion, RanksAnswer] = Topic("ranks")
 LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
 START: Topic[StartQuestion, StartAnswer] = Topic("start")
 TREES: Topic[JobQuestion, TreesAnswer] = Topic("trees")
