@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStor
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.libraries.selection import is_driver
+from cw_snapshot.snapshot.libraries.selection import DRIVER_FIX, is_driver
 from cw_snapshot.snapshot.libraries.take import KEY
 
 _Version = tuple[str, int, str, int, int]
@@ -80,7 +80,7 @@ class LibraryCopies:
     def _substitute(self, decision: FileDecision) -> FileDecision:
         record, refused = decision.record, decision.act is FileAction.REFUSE
         if refused and is_driver(record.path):
-            fix = "it is part of the GPU driver or of rdma-core: use a node that has the job's version"
+            fix = DRIVER_FIX
             return replace(decision, why=f"{decision.why}; {fix}")
         version = _version(record)
         if (

@@ -23,6 +23,9 @@ _MAX_FILES = 512
 it is stored.
 """
 
+DRIVER_FIX = "it is part of the GPU driver or of rdma-core: use a node that has the job's version"
+"""What to do about such a library that is missing or different. A copy would not fit the node's kernel."""
+
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
 _DRIVER = re.compile(
     r".*/(lib(cuda|cudadebugger|nvcuvid|nvoptix|nvidia-[^/]+|[^/]+_nvidia|gdrapi"

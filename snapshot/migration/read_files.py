@@ -27,6 +27,7 @@ from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.libraries.selection import DRIVER_FIX, is_driver
 
 _LATER = "in the pause"
 """Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""
@@ -65,7 +66,8 @@ def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
         if decision.act is FileAction.REFUSE:
             evidence = f"{decision.record.path}: {decision.why}"
             code = "file-differs" if decision.inode else "file-missing"
-            yield refusal(code, what, evidence, "copy it there with its times (`rsync -a`)")
+            fix = "copy it there with its times (`rsync -a`)"
+            yield refusal(code, what, evidence, DRIVER_FIX if is_driver(decision.record.path) else fix)
 
 
 def _travels_with_container(root: Root) -> Callable[[str], bool]:
