@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import (
+    ARRIVING,
     JobNotFoundError,
     JobStore,
     JobView,
@@ -131,8 +132,13 @@ class StandbyClient:
         return None
 
     def tree_is_arriving(self) -> bool:
-        """Return whether a migration that is not committed has rebuilt a tree in this standby's container."""
-        return any(is_arriving(view.record) and view.runs for _, _, view in self._records())
+        """Return whether a migration is under way that may bring a tree into this standby's container.
+
+        Its mark counts, which is there before the pause. The tree's record comes too late: the agent may die
+        while criu is still at work in the container.
+        """
+        marks = (mark for _, store in self._places() for mark in store.folder(self.job).glob(f"*/{ARRIVING}"))
+        return self.is_busy() and any(marks)
 
     def is_busy(self) -> bool:
         """Return whether a take, restore or migration is working on this standby's tree, or on one that it
