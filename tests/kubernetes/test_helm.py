@@ -62,6 +62,12 @@ def test_a_misspelled_value_is_refused() -> None:
         run("helm", "template", CHART, "--set=heeling=true")
 
 
+@pytest.mark.parametrize("value", ["--set-string=healing=false", "--set=image.tag=1"])
+def test_a_value_of_the_wrong_type_is_refused(value: str) -> None:
+    with pytest.raises(AssertionError, match="must be a"):
+        run("helm", "template", CHART, value)
+
+
 def test_install_and_upgrade(tmp_path: Path) -> None:
     with api_server(tmp_path) as server:
         config = tmp_path / "kubeconfig"

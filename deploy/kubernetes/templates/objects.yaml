@@ -3,6 +3,12 @@
     {{- fail (printf "there is no value %q; values.yaml lists them" $name) }}
   {{- end }}
 {{- end }}
+{{- /* The text "false" would count as true, and grant the rights. */}}
+{{- range $name, $kind := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
+  {{- if not (kindIs $kind (get $.Values $name)) }}
+    {{- fail (printf "the value %q must be a %s, as in values.yaml; not %s" $name $kind (toJson (get $.Values $name))) }}
+  {{- end }}
+{{- end }}
 {{- $base := .Files.Get "base/kustomization.yaml" | fromYaml }}
 {{- range without $base.resources "agent.yaml" }}
 ---
