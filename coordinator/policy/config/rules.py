@@ -77,7 +77,7 @@ class RunningJob:
     runner's state of the job is then in that store too.
     """
     in_container: bool = False
-    """Whether a job of this machine alone runs behind a cw-standby."""
+    """Whether the job runs in containers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.policy.explain.own_checkpoints import (
 )
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState, migrations_left
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
 from cw_snapshot.coordinator.policy.keeping import retention_decisions
 from cw_snapshot.coordinator.policy.schedule import due
@@ -174,14 +175,17 @@ def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
 
 
 def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: Instant) -> Iterator[str]:
-    if job.namespace or not job.hosts:
-        yield "it was not started with --nodes: on_node_loss and migrate do nothing"
+    yield from map(str, [*obstacles_of_kind(job, rules), *(state.obstacles if job.hosts else ())])
+    if not job.hosts:
         return
-    if recover := rules.recover:
+    if (recover := rules.recover) and not job.namespace:
         left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
-        yield f"would be recovered after {causes}; {left} of {recover.tries} tries left"
-        if recover.lease:
+        given = ", if all its containers have --stay" if job.in_container else ""
+        yield f"would be recovered after {causes}{given}; {left} of {recover.tries} tries left"
+        if job.in_container:
+            yield "containers have no lease: only node states can prove a death"
+        elif recover.lease:
             yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has one"
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
@@ -192,8 +196,15 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         if migrate.live_gpu:
             yield "on GPUs it would migrate live once it has a snapshot, which is restored if that fails"
         elif rules.gpu:
-            yield "on GPUs it would be stopped and restored; `live_gpu` would migrate it live"
-    yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
+            how = "not be migrated" if job.in_container else "be stopped and restored"
+            yield f"on GPUs it would {how}; `live_gpu` would migrate it live"
+    named = ", ".join(rules.spares)
+    if job.namespace:
+        yield "spares: Kubernetes chooses the new pod's node"
+    elif job.in_container:
+        yield "spares: the containers that wait for it" + (f"; for a migration, on {named}" if named else "")
+    else:
+        yield f"spares: {named or 'from the scheduler'}"
 
 
 def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:

@@ -177,5 +177,6 @@ def _cluster_jobs(
                 from_caches=job.restored_from in cached,
                 owner=owner_of(job),
                 shared=job if jobs.shared and not namespace_of(job.owner) else None,
+                in_container=job.in_containers,
             )
             yield sanitize_job(found)
