@@ -9,8 +9,14 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
-from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, destinations_for, waiting_standbys
+from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes
+from cw_snapshot.coordinator.cluster.standbys import (
+    OtherSlurmJobError,
+    destinations_for,
+    standbys_in,
+    waiting_standbys,
+)
 from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.migration.plan import MigrationRequest
@@ -27,17 +33,23 @@ from cw_snapshot.coordinator.protocol.messages.containers import (
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.start_findings import from_record
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+
+_SHOWN = 8
 
 
 class NoStandbyError(CwError):
     """No container waits on {where} for tree {tree} of job {job}. The job keeps running where it is.
 
     Fix: start one there like the old one: the same image, user, volumes and cw-standby options, with
-    `--node-rank {tree}`. Wait until its log says that it waits.
+    `--nnodes {trees} --node-rank {tree}`. Wait until its log says that it waits.
     """
 
     code = "no-standby"
@@ -78,7 +90,25 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
             return ClusterJob(**found["job"]), True
         if known is None and found.code not in ("job-not-found", "unknown-topic"):
             raise found
+        if known is None and found.code == "unknown-topic":
+            why = f"the agent of {asked.nodes[0]} is too old to say whether it is a container; upgrade it"
+            raise JobNotFoundError(job=request.job, evidence=[why])
     return executor.job(request.job), False
+
+
+def _why_unfit(one: Standby, job: ClusterJob, tree: int, request: MigrationRequest) -> str:
+    """Return why a waiting container was not chosen for a tree."""
+    if one.target.owner != job.owner:
+        return f"belongs to {one.target.owner}, and the job to {job.owner}"
+    if one.trees != len(job.nodes):
+        return f"has --nnodes {one.trees}, and the job {len(job.nodes)}"
+    if not (one.spare or one.tree == tree):
+        return f"has --node-rank {one.tree}"
+    if one.node in request.sources:
+        return "is on a node that is to be left"
+    if request.destinations and one.node not in request.destinations:
+        return "would fit, but --to does not name its node"
+    return "is needed for another tree" if request.destinations else "is on a drained node, or is taken"
 
 
 class ContainerMoves:
@@ -91,7 +121,11 @@ class ContainerMoves:
         self, request: MigrationRequest, job: ClusterJob, executor: ClusterExecutor, *, alone: bool
     ) -> None:
         self._job, self._executor, self.alone = job, executor, alone
-        self._old = answers_of(_ask(job, executor.cluster, alone=alone))
+        answers = _ask(job, executor.cluster, alone=alone)
+        for tree, answer in answers.items():
+            if isinstance(answer, CwError) and answer.code == "unknown-topic":
+                raise AgentTooOldError(node=job.nodes[tree])
+        self._old = answers_of(answers)
         if not all(one["standby"] for one in self._old.values()):
             raise ContainerMigrationError(job=job.id)
         self._node_keeps_record = alone or not executor.store.cluster.shared
@@ -116,14 +150,31 @@ class ContainerMoves:
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
             there = (one for one in waiting if named.get(node, one.node) == one.node)
             if not (fitting := destinations_for(there, tree, job.owner)):
-                others = [f"{s.node}: rank {s.tree} of {s.trees}, owner {s.target.owner}" for s in found]
-                where = named.get(node, "another node that is in service")
-                raise NoStandbyError(job=job.id, tree=tree, where=where, evidence=others)
+                where, why = named.get(node, "another node that is in service"), self._misfits(request, tree)
+                raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
             if not (inside := [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]):
                 raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
             chosen[tree] = inside[0]
             waiting.remove(inside[0])
         return chosen
+
+    def _misfits(self, request: MigrationRequest, tree: int) -> list[str]:
+        """Return the named nodes that don't answer, and why each waiting container can't have the tree."""
+        answers = describe_nodes(self._job.id, self._executor.cluster, ())
+        errors = (answers[node] for node in request.destinations if node in answers)
+        return [
+            *(error.message for error in errors if isinstance(error, CwError)),
+            *(
+                f"a container that waits on {one.node} {_why_unfit(one, self._job, tree, request)}"
+                for one in standbys_in(answers)[:_SHOWN]
+            ),
+        ]
+
+    @property
+    def warnings(self) -> list[Finding]:
+        """Return a warning for each chosen container that has GPUs, but a cw-standby without --gpu."""
+        found = (from_record(one.findings, f"the new container on {one.node}") for one in self.into.values())
+        return [finding for own in found for finding in own if finding.code == GPU_CODE]
 
     def rerouting(self, facts: Mapping[str, wire.NodeFacts]) -> Rerouting:
         """Return the migration's address changes. A container with a network of its own counts as a node.

@@ -355,6 +355,7 @@ class _Migration:
             self._findings += [
                 Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
             ]
+            self._findings += self._containers.warnings if self._containers else []
             self._update_report()
             if bad := remaining_refusals(self._report.findings, force=self._request.force):
                 raise MigrationRefusedError(bad)

@@ -48,8 +48,8 @@ class SurvivorsCannotStayError(CwError):
 class NoReplacementContainerError(CwError):
     """Job {job} has lost the container of rank {ranks}, and no other waits in its place. Nothing was changed.
 
-    Fix: start one with `cw-standby --stay`, and with that --node-rank or as a spare
-    (docs/guides/containers.md).
+    Fix: start one with `cw-standby --stay`, the job's --nnodes, and that --node-rank or a spare's
+    (docs/guides/containers.md). If you have passed --assume-dead or --broken, then run `recover` again.
     """
 
     code = "no-replacement-container"

@@ -113,6 +113,8 @@ def _into_standbys(
     """Migrate a job in containers. Its destinations have been scheduled already, so no scheduler is asked,
     and only new containers could restart it.
     """
+    for node in request.destinations:
+        site.cluster.address(node)
     if how.if_idle and request.destinations:
         require_no_other_job(request.job, site.cluster, request.destinations)
     report = migrate(request, site, progress, plan_only=how.plan_only)

@@ -120,7 +120,7 @@ def _interrupt_on_hangup(caller: StandbyClient) -> None:
 
 
 def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
-    caller.log(f"waiting for the other containers of {caller.job}")
+    caller.log(f"waiting for the other containers of {caller.job}; or, if it runs, to take over this rank")
     while (answer := caller.standbys.pop_answer(caller.key)) is None:
         late = time.monotonic() > deadline and not caller.is_busy()
         if arrival.wait(deadlines.POLL.total_seconds()):

@@ -40,12 +40,13 @@ class Agent:
         self, engine: Engine, *options: object, name: str = "cws", program: Sequence[object] = (COMMAND,)
     ) -> None:
         self.engine, self.folder = engine, engine.folder / name
-        self._command = [*program, "agent", "--standby-dir", self.folder, *options]
+        self.program, self._words = program, ["agent", "--standby-dir", self.folder, *options]
         self.start()
 
     def start(self, **variables: str) -> None:
         environment = {**self.engine.environment, "CW_SNAPSHOT_MAX_PAUSE": "60s", **variables}
-        self.process = self.engine.other_process(self._command, env=environment, stdout=subprocess.PIPE)
+        command = [*self.program, *self._words]
+        self.process = self.engine.other_process(command, env=environment, stdout=subprocess.PIPE)
         with self.process.stdout:
             assert self.process.stdout.readline() == b"ready\n"
 

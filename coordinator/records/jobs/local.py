@@ -62,7 +62,8 @@ class InvalidNameError(CwError):
 class JobNotFoundError(CwError):
     """There is no job {job!r}.
 
-    Fix: `cw-snapshot ps --all` lists the jobs that are known on this machine.
+    Fix: `cw-snapshot ps --all` lists the jobs that are known on this machine. Without a cluster store, run
+    the command where the job was started; for containers, on the node of rank 0.
     """
 
     code = "job-not-found"
