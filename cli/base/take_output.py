@@ -191,7 +191,13 @@ def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
 def print_report(report: TakeReport) -> None:
     if report.local:
         print_tree_report(replace(report.local, snapshot=report.snapshot))
-        return
+    else:
+        _print_cluster_report(report)
+    if report.recoverable_seconds is not None:
+        click.echo(f"  recoverable from the nodes' caches after {seconds_text(report.recoverable_seconds)}")
+
+
+def _print_cluster_report(report: TakeReport) -> None:
     pause = "was stopped" if report.pause_seconds is None else f"paused {seconds_text(report.pause_seconds)}"
     nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
     click.echo(f"{report.snapshot}: job {report.job} on {nodes} {pause}")
@@ -199,8 +205,6 @@ def print_report(report: TakeReport) -> None:
         click.echo(f"  {line}")
     seen, stored = (size_text(report.pages[key]) for key in ("seen_bytes", "stored_bytes"))
     click.echo(f"  {seen} seen, {stored} stored; durable after {seconds_text(report.durable_seconds)}")
-    if report.recoverable_seconds is not None:
-        click.echo(f"  recoverable from the nodes' caches after {seconds_text(report.recoverable_seconds)}")
 
 
 def print_tree_report(report: TreeTakeReport) -> None:

@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.cache.node_cache import DURABLE, PARTNER, SUPERSEDE
 from cw_snapshot.coordinator.cache.pins import config_and_keys
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.cache.repository import CachedRepository
-from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
 from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
 from cw_snapshot.coordinator.cluster.cached_snapshots import in_order_with_cached, is_visible
 from cw_snapshot.coordinator.open_repository import configured_keys, repository_name, repository_url
@@ -158,7 +158,11 @@ class _SnapshotSearch:
         if self._url.startswith("s3://"):
             import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
         self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
-        self._inventory = inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+        inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+        lacking = inventory.errors and not any(map(inventory.is_complete, inventory.pinned.values()))
+        if lacking and listing.exception():  # only a slow agent's cache can help now
+            inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
+        self._inventory = inventory
         self.whole: dict[str, CacheLocations] = {}
         self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]

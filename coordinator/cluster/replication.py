@@ -44,6 +44,9 @@ class Replication:
     before the pause.
 
     A problem with the caches never fails the take; the reason is only recorded in `why_not`.
+
+    :param everywhere: look for the job's older snapshots on all nodes. A job of one container has no record
+        that says where it has been, so its restore could not tell that their caches are out of date.
     """
 
     def __init__(
@@ -53,6 +56,8 @@ class Replication:
         op: Operation,
         nodes: Sequence[str],
         repository: Repository,
+        *,
+        everywhere: bool = False,
     ) -> None:
         self._cluster, self._settings, self._repository = cluster, settings, repository
         self._job, self.entry = op.job, op.id
@@ -61,9 +66,8 @@ class Replication:
         self._small = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
         others = self._neighbours() if len(self._nodes) == 1 else []
-        inventory = CacheInventory(
-            cluster, [*self._nodes, *others], op.job, SHORT_TIMEOUT if others else CALL_TIMEOUT
-        )
+        asked = list(cluster.nodes) if everywhere else [*self._nodes, *others]
+        inventory = CacheInventory(cluster, asked, op.job, SHORT_TIMEOUT if others else CALL_TIMEOUT)
         self._caching = list(inventory.limits)
         older = [
             one

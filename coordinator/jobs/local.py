@@ -82,6 +82,10 @@ class LocalJobHandle(JobHandle):
         if assume_dead:
             raise UsageError(what=f"--assume-dead applies to nodes of a cluster; {self.id} runs on none")
         view = termination.stop(self.environment.store, self.id, grace)
+        if view.record.standby:
+            from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+
+            CachedSnapshots(self.environment.settings, self.id).job_stopped()
         return JobReport(to_json(view), f"{self.id} {view.describe()}")
 
     def terminate(self) -> None:

@@ -141,7 +141,8 @@ class TakeReport:
             "phase_durations": self.phase_durations,
         }
         if self.local:
-            return {**self.local.to_json(), **common}
+            cached = {"recoverable_seconds": self.recoverable_seconds} if self.recoverable_seconds else {}
+            return {**self.local.to_json(), **common, **cached}
         return common | {
             "pause_seconds": self.pause_seconds,
             "durable_seconds": self.durable_seconds,

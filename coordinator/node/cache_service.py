@@ -42,7 +42,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheQuestion,
     CacheSettle,
 )
-from cw_snapshot.coordinator.records.jobs.local import JobState, tree_stores
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, tree_stores
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
@@ -92,7 +92,8 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
         if now - entry.folder.stat().st_mtime > _IDLE_AFTER.total_seconds():
             entry.remove()
         return
-    trees = [store.find(entry.job) for store in tree_stores(state_dir).values() if store.knows(entry.job)]
+    stores = [JobStore(state_dir), *tree_stores(state_dir).values()]  # the first has jobs of one container
+    trees = [store.find(entry.job) for store in stores if store.knows(entry.job)]
     unseen = timedelta(seconds=now - (entry.folder / PIN).stat().st_mtime)
     finished = all(tree.state is JobState.ENDED and not (tree.exit_code or tree.signal) for tree in trees)
     if any(tree.runs for tree in trees):

@@ -286,7 +286,9 @@ class ClusterExecutor(Executor):
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
         return RunningCheck(self.store.cluster, self.job(request.job), self.cluster)
 
-    def replication(self, repository: Repository) -> Replication | None:
+    def replication(
+        self, repository: Repository, last: Commit | None, notes: list[str]
+    ) -> Replication | None:
         assert self.op is not None
         if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
             return None

@@ -216,11 +216,16 @@ class Executor(ABC):
         unknown. Unlike a take's dry run, this installs no signal handlers.
         """
 
-    def replication(self, repository: Repository) -> Replication | None:
+    @abstractmethod
+    def replication(
+        self, repository: Repository, last: Commit | None, notes: list[str]
+    ) -> Replication | None:
         """Return the object that copies this take's cached data to a second node's cache; None if no node has
         a cache.
+
+        :param last: the job's previous snapshot.
+        :param notes: gets the reason if there is a cache, and yet no such object.
         """
-        return None
 
     def check_connections(self, dumps: Mapping[str, DumpedConnections], *, force: bool) -> list[str]:
         """Check, before the shadows are made, the TCP connection ends that criu could not dump, since no

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
+from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
@@ -41,6 +42,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.replication import Replication
     from cw_snapshot.coordinator.node.operations.take import TakeParticipant
     from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
 
@@ -116,7 +118,7 @@ class LocalTransport(Transport):
 
 class LocalExecutor(Executor):
     """Runs takes and restores of a job with one tree on this machine. It needs no agent, and does not import
-    gRPC.
+    gRPC, unless the job is in a container whose agent has a cache.
     """
 
     in_cluster = False
@@ -124,6 +126,8 @@ class LocalExecutor(Executor):
     def __init__(self, store: JobRecords, settings: Settings) -> None:
         super().__init__(store, settings)
         self.nodes = [platform.node() or "node"]
+        self._cache: AgentCache | None = None
+        """For a take: the cache that it uses."""
 
     def _lock(self, job: str, kind: str) -> AbstractContextManager[None]:
         refuse_low_limits()  # as a worker does
@@ -153,13 +157,42 @@ class LocalExecutor(Executor):
         context = OperationContext(
             self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
         )
+        if repository and (cache := AgentCache.find(self.settings.state_dir)):
+            from cw_snapshot.coordinator.operations.local_caches import through_caches
+
+            context = through_caches(context, cache, node_request, repository)
         self._transport = LocalTransport(node, participant_for(node_request, context))
         return self._transport
 
     # -- takes --------------------------------------------------------------------------
 
     def check_take(self, request: TakeRequest) -> dict[str, int]:
-        return {"root": request.pid or self.store.running(request.job).root_pid}
+        if request.pid:
+            return {"root": request.pid}
+        record = self.store.running(request.job)
+        self._cache = AgentCache.find(self.settings.state_dir) if record.standby else None
+        if self._cache:
+            self.nodes = [self._cache.node]
+        return {"root": record.root_pid}
+
+    def replication(
+        self, repository: Repository, last: Commit | None, notes: list[str]
+    ) -> Replication | None:
+        if self._cache is None:
+            return None
+        from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+        from cw_snapshot.coordinator.cluster.replication import Replication
+
+        assert self.op is not None
+        try:
+            cluster = Cluster.load(self._cache.cluster)
+            cluster.address(self._cache.node)
+        except CwError as error:
+            notes.append(f"the snapshot is not cached: {error.message}")
+            return None
+        here = (self.store.running(self.op.job).incarnation, self._cache.node)
+        arrived = last is None or (last.incarnation, last.nodes[0].node) != here
+        return Replication(cluster, self.settings, self.op, self.nodes, repository, everywhere=arrived)
 
     def origin(self, request: TakeRequest) -> tuple[int, str]:
         if request.pid:

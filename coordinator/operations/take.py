@@ -157,7 +157,7 @@ def _take(
     on_nodes = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
     index = ChunkIndex(()) if on_nodes else repository.load_index()
     previous = [_previous_tree(last, tree) for tree in range(len(executor.nodes))] if on_nodes else []
-    caches = executor.replication(repository)
+    caches = executor.replication(repository, last, report.notes)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
     report.local, attempt.conducted = executor.tree_report, driver.result

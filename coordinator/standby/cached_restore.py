@@ -1,4 +1,4 @@
-"""Restores a job of several containers from the agents' caches, so that it need not wait for the store.
+"""Restores a job in containers from the agents' caches, so that it need not wait for the store.
 
 Invariant: the caches only ever add snapshots to choose from. That a job has none is for the store to say.
 """

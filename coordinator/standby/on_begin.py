@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.executor import NoProgress
@@ -271,7 +272,7 @@ def _resume(
 ) -> ResumeResult:
     """Restore the newest snapshot that works, from the caches or else from the store."""
     cached = ResumeResult(caller.job)
-    if not caller.alone:  # a single container's takes are not cached
+    if not caller.alone or AgentCache.find(caller.settings.state_dir):
         from cw_snapshot.coordinator.standby.cached_restore import (
             resume_from_caches,
         )  # gRPC is slow to import

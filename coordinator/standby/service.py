@@ -9,6 +9,7 @@ import os
 import shutil
 from pathlib import Path
 
+from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.open_repository import repository_url
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
@@ -43,6 +44,7 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     repository_url(settings)
     if node and settings.cluster:
         adopt_running_pods(settings, node)
+    AgentCache.publish(settings, node)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
     attendant = "cw_snapshot.coordinator.standby.attendant"
     local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)

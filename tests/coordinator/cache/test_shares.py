@@ -12,8 +12,10 @@ from unittest.mock import patch
 import pytest
 
 from cw_snapshot.coordinator.cache.shares import commit_keepers
+from cw_snapshot.coordinator.cluster import cache_inventory
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.format.commit import Commit
 from tests.coordinator.cache.simulated import SimulatedNodes
 
@@ -50,6 +52,17 @@ def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes, older: set[s
             assert [one.commit.snapshot for one in found.snapshots] == [pending.snapshot]
             assert nodes.restore(found, tree, "spare") == {"peers"}
             assert "cache" in nodes.restore(found, (tree + 1) % 10, nodes.nodes[(tree + 1) % 10])
+
+
+def test_slow_agents_are_waited_for_if_the_store_is_away(nodes: SimulatedNodes) -> None:
+    def slowly(cluster, questions, limit):
+        late = dict.fromkeys(questions, UsageError(what="no answer in time"))
+        return late if limit <= cache_inventory.SHORT_TIMEOUT else ask(cluster, questions, limit)
+
+    pending, ask = nodes.take(durable=True), cache_inventory.ask_caches
+    shutil.rmtree(nodes.store)
+    with patch.object(cache_inventory, "ask_caches", slowly), nodes.sources(nodes.nodes) as found:
+        assert [one.commit.snapshot for one in found.snapshots] == [pending.snapshot]
 
 
 def test_a_share_that_two_dead_nodes_held_counts_only_if_the_store_has_it(nodes: SimulatedNodes) -> None:

@@ -1,0 +1,39 @@
+"""Puts the agents' caches in front of the store for a take or restore that runs in this process, as an
+agent's worker does for a job on several nodes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache, partial
+
+from cw_snapshot.coordinator.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.cache.read_backend import NearestFirstBackend
+from cw_snapshot.coordinator.cache.repository import CachedRepository
+from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.open_repository import repository_url
+from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest, NodeTakeRequest
+from cw_snapshot.storage.catalog.repository import Repository
+
+
+def through_caches(
+    context: OperationContext, own: AgentCache, request: NodeRequest, repository: Repository
+) -> OperationContext:
+    """Return the context for a take into a cache entry, or a restore from the caches; else `context`."""
+    settings, config, key = context.settings, repository.config, repository.opened_by
+    if isinstance(request, NodeTakeRequest) and request.shelf:
+        entry = own.cache.entry(request.job, request.shelf)
+        behind = cache(lambda: WriteBehindBackend(repository_url(settings), entry, settings.upload_limit))
+        return replace(context, repository=lambda: Repository(behind(), config, key), behind=behind)
+    if isinstance(request, NodeRestoreRequest) and isinstance(repository, CachedRepository):
+        where = repository.cache_locations(request.snapshot, request.manifest, knows_shares=True)
+        open_caches = partial(NearestFirstBackend, repository_url(settings), where, own.node, own.cache)
+        near = open_caches()
+        return replace(
+            context,
+            repository=partial(Repository, near, config, key),
+            open_caches=open_caches,
+            source_bytes=near.source_bytes,
+        )
+    return context
