@@ -351,12 +351,16 @@ def _resume_or_start(
             _start(caller, done.why, incarnation, early=early)
 
 
-def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
-    """Have the standby fork the job's command, record the job, and only then let it run."""
+def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool) -> None:
+    """Have the standby fork the job's command, record the job, and only then let it run.
+
+    :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
+        that has used the number: policies take a tree with another for a different run of the job.
+    """
     job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
-        incarnation, own = store.next_incarnation(job, least)
+        unused, own = store.next_incarnation(job, incarnation)
         for name, value in _variables(caller, early=early).items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
@@ -367,7 +371,7 @@ def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
         store.save(
             new_record(
                 job,
-                incarnation,
+                unused if caller.alone else incarnation,
                 LaunchedTree(peer.pid, peer.starttime, root),
                 root=root,
                 command=caller.request.command,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from tests.containers.lost_nodes import Ranks
 from tests.containers.standbys import COUNT, counts
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
@@ -41,6 +42,22 @@ def test_a_drain_and_a_death(engine, make_lab, podman, undisturbed):  # noqa: F8
         assert job.finish() == undisturbed
         assert [spare.wait(), third.wait()] == [0, 0]
         assert "containers-cannot-stay" not in runner.log.read_text()
+    finally:
+        runner.stop()
+
+
+def test_a_node_that_has_used_the_incarnation_number(engine, make_lab, podman, undisturbed):  # noqa: F811
+    job = Ranks(engine, make_lab(nodes=3, nics=1, etcd=True), podman)
+    runner = Runner(job)
+    tree_store(job.on_node("n2")[1], 1).next_incarnation("train")  # as a start that was cut off leaves it
+    first, second, spare = job.rank(0, "n1"), job.rank(1, "n2"), job.rank(2, "n3")
+    job.wait_steps(2)
+    try:
+        runner.start("migrate: {on: [drain], every: 1s}")
+        job.lab.drain("n2", "new firmware")
+        runner.says("moved n2 -> n3")
+        assert job.finish() == undisturbed
+        assert [first.wait(), second.wait(), spare.wait()] == [0, 0, 0]
     finally:
         runner.stop()
 
