@@ -44,6 +44,8 @@ static double early_notice_came;
 static int expecting;
 static int restored;
 static int leaving; /* a signal has asked this container to end, so it does not stay */
+static int arrivals = -1; /* the tether, while we wait for the answer to `begin` */
+static int cut_short; /* the notice that has ended that wait */
 static double give_up; /* when, unless an agent answers */
 static sigset_t inherited_mask;
 static struct {
@@ -111,7 +113,19 @@ static int next_signal(void)
 	return info.ssi_signo == SIGCHLD ? 0 : (int)info.ssi_signo;
 }
 
-/* While no job runs, wait for a message. NULL at the end of the connection or of the time. */
+/* Only a cw-init writes to a tether. */
+static int has_had_init(int tether)
+{
+	char first;
+
+	return recv(tether, &first, 1, MSG_PEEK | MSG_DONTWAIT) == 1;
+}
+
+/* While no job runs, wait for a message. NULL at the end of the connection or of the time.
+ *
+ * A tree that a migration has brought may be the job's only copy before the agent has said `restored`. So once
+ * there is a tree, a notice does not end us: it ends the wait, and is handled like one to a running job.
+ */
 static char *await(int agent, int milliseconds)
 {
 	struct pollfd ready[] = { { .fd = agent, .events = POLLIN }, { .fd = signals, .events = POLLIN } };
@@ -125,6 +139,11 @@ static char *await(int agent, int milliseconds)
 		if (is_notice(number)) {
 			early_notice = number;
 			early_notice_came = now();
+			if (asks_to_end(number) && arrivals >= 0 && has_had_init(arrivals)) {
+				cut_short = number;
+				expecting = leaving = 1;
+				return NULL;
+			}
 		}
 		if (asks_to_end(number))
 			exit(job.status == NO_STATUS ? 128 + number : exit_code());
@@ -180,6 +199,7 @@ static int follow_agent(int agent)
 		if (!strncmp(word, "env ", 4))
 			putenv(strdup(word + 4));
 		if (!strcmp(word, "fork")) {
+			arrivals = -1;
 			gate = fork_held();
 			cw_send(agent, "forked", job.child);
 		}
@@ -198,18 +218,18 @@ static int follow_agent(int agent)
 static int try_to_begin(void)
 {
 	int tether[2];
-	char first;
 
 	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether))
 		fail("socketpair");
 	int agent = cw_send_request(&options, "begin", tether[1]);
 	int error = agent < 0 ? errno : ECONNRESET;
+	arrivals = tether[0];
 	int started = agent >= 0 && follow_agent(agent);
+	arrivals = -1;
 	if (agent >= 0)
 		close(agent);
 	close(tether[1]);
-	/* Only a cw-init writes to it. One that comes later finds it closed. */
-	if (!started && recv(tether[0], &first, 1, MSG_PEEK | MSG_DONTWAIT) == 1)
+	if (!started && has_had_init(tether[0])) /* one that comes later finds it closed */
 		job.tether = tether[0];
 	else
 		close(tether[0]);
@@ -345,7 +365,7 @@ static int report_end(int code)
 			cw_log("waiting for the agent at %s, which knows whether the job was saved", options.socket);
 		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1) {
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
-			if ((!strcmp(word, "again") && !leaving) || (!strcmp(word, "none") && in_doubt))
+			if ((!strcmp(word, "again") && (!leaving || cut_short)) || (!strcmp(word, "none") && in_doubt))
 				code = AGAIN;
 			answered |= !strcmp(word, "again") || !strcmp(word, "none");
 		}
@@ -362,7 +382,7 @@ static int serve(void)
 {
 	begin();
 	/* A notice that a spare got long ago was not meant for the tree that has come since. */
-	if (early_notice && (!expecting || now() < early_notice_came + options.grace))
+	if (early_notice && (cut_short || !expecting || now() < early_notice_came + options.grace))
 		kill(getpid(), early_notice);
 	supervise();
 	if (job.status != NO_STATUS)
@@ -394,7 +414,7 @@ int main(int argc, char **argv)
 	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
 		cw_log("warning: a job that holds this terminal can't be saved.\n"
 		       "Fix: start the container without one (-t, --pty, `tty: true`).");
-	while ((code = serve()) == AGAIN)
+	while ((code = serve()) == AGAIN && !cut_short)
 		notice.open = 0;
-	return code;
+	return code == AGAIN ? 128 + cut_short : code;
 }

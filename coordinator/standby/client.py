@@ -144,11 +144,12 @@ class StandbyClient:
         """Return whether a take, restore or migration is working on this standby's tree, or on one that it
         may get.
         """
-        return any(
-            lock_is_held(store.lock_path(self.job)) is True
-            or (store.folder(self.job) / PREPARED_FILE).exists()
-            for _, store in self._places()
-        )
+        locks = (lock_is_held(store.lock_path(self.job)) for _, store in self._places())
+        return any(held is True for held in locks) or self.is_prepared()
+
+    def is_prepared(self) -> bool:
+        """Return whether such a tree has voted for a migration, whose outcome is not fully applied yet."""
+        return any((store.folder(self.job) / PREPARED_FILE).exists() for _, store in self._places())
 
     def _places(self) -> list[tuple[int, JobStore]]:
         """Return the trees that this standby may have, each with a folder that may hold its record."""

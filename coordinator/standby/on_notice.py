@@ -32,7 +32,7 @@ def handle_notice(caller: StandbyClient) -> None:
     """
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
-        caller.own_tree()  # a spare learns its tree's number
+        left -= _wait_for_arrival(caller, left)
         if caller.tree == 0:
             PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
@@ -40,6 +40,19 @@ def handle_notice(caller: StandbyClient) -> None:
     except CwError as error:
         caller.log(f"the job could not be saved: {error}")
     send(caller.connection, "done")
+
+
+def _wait_for_arrival(caller: StandbyClient, left: timedelta) -> timedelta:
+    """Wait for a migration or restore into this container, and return how long that took. Only a migration's
+    last step brings the job's record. A spare learns its tree's number here.
+    """
+    begun = time.monotonic()
+    while True:
+        waited = timedelta(seconds=time.monotonic() - begun)
+        busy = caller.is_busy()  # read first: a tree that has arrived by then is found
+        if (caller.own_tree() and not caller.is_prepared()) or not busy or waited > left:
+            return waited
+        time.sleep(deadlines.POLL.total_seconds())
 
 
 def _runs(caller: StandbyClient) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, TargetContainer
 from cw_snapshot.coordinator.slurm_allocation import with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
@@ -35,14 +35,21 @@ class ArrivalContainer:
     """
 
     def __init__(self, state_dir: Path, job: str, owner: str, key: str, required: Mapping[str, Any]) -> None:
-        self._standbys = StandbyRegistry(state_dir)
-        waiting = (one.target for one in self._standbys.waiting(job))
-        if (found := next((one for one in waiting if (one.key, one.owner) == (key, owner)), None)) is None:
-            raise StandbyGoneError(job=job)
-        self._waiting = found
+        self._standbys, self._job, self._identity = StandbyRegistry(state_dir), job, (key, owner)
+        self._waiting = found = self.require_waiting()
         self.target = container_requirements.target_for(required, found.placeholder)
         self.limits = ContainerLimits(found.placeholder.pid)
         self.limits.require(required["charged_bytes"], required["threads"])
+
+    def require_waiting(self) -> TargetContainer:
+        """Return the container if its standby waits. One that has got a notice lives on, but does not.
+
+        :raises StandbyGoneError: it does not wait.
+        """
+        for one in self._standbys.waiting(self._job):
+            if (one.target.key, one.target.owner) == self._identity:
+                return one.target
+        raise StandbyGoneError(job=self._job)
 
     def record(self, arriving: JobRecord, former_addresses: dict[str, str]) -> JobRecord:
         """Return the arriving tree's record with this container's standby, labels and time limit."""

@@ -60,6 +60,8 @@ class DestinationParticipant(MigrationParticipant):
     def _hand_over(self) -> None:
         self._footprint.unlink(missing_ok=True)  # the prepared record lists them
         self._prepared.release_gpus = self._target.gpus.release
+        if self._into:
+            self._into.require_waiting()
 
     @property
     def _target(self) -> MigrationTarget:

@@ -141,5 +141,6 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
     monkeypatch.setattr(time, "sleep", lambda _: None)
     request = SimpleNamespace(grace=timedelta(hours=1), number=0)
     caller = SimpleNamespace(request=request, tree=tree, own_tree=lambda: None, log=print, connection=None)
+    caller.is_busy = lambda: False
     on_notice.handle_notice(caller)
     assert (answers, sent) == ([], ["done"])
