@@ -29,6 +29,7 @@ class ContainerTree:
     trees: int = 0
     order: RollbackOrder | None = None
     own_incarnation: int = 0
+    slurm_job: str = ""
 
     @property
     def runs(self) -> bool:
@@ -54,6 +55,11 @@ class ContainerLoss:
     """The trees that have finished or failed by themselves. If there are any, the job is over."""
     order: RollbackOrder | None
     """Not None once a rollback has been ordered, or a standby has stayed."""
+
+    @property
+    def slurm_job(self) -> str:
+        """The Slurm job that the survivors run in; empty if there is none."""
+        return min((one.slurm_job for one in self.survivors.values() if one.slurm_job), default="")
 
     @property
     def needs_rollback(self) -> bool:
@@ -118,7 +124,7 @@ def choose_replacements(loss: ContainerLoss, waiting: Sequence[Standby]) -> dict
     see the same standbys choose the same.
     """
     broken, allowed = (loss.order or {}).get("broken", ()), (loss.order or {}).get("spares", ())
-    usable = (one for one in waiting if one.node not in broken)
+    usable = (one for one in waiting if one.node not in broken and not one.other_slurm_job(loss.slurm_job))
     free = sorted(usable, key=lambda one: (one.tree, one.node, one.target.key))
     ranks = {one.tree: one for one in reversed(free)}
     spares = (one for one in free if one.spare and (not allowed or one.node in allowed))

@@ -146,7 +146,14 @@ class ContainerRollback:
             raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_SHOWN])
         chosen = choose_replacements(loss, found.waiting)
         if lacking := [str(tree) for tree in loss.lost if tree not in chosen]:
-            raise NoReplacementContainerError(job=self.job, ranks=", ".join(lacking[:_SHOWN]))
+            foreign = [
+                f"rank {one.tree} on {one.node} waits in Slurm job {other}; the job runs in {loss.slurm_job}"
+                for one in found.waiting
+                if (other := one.other_slurm_job(loss.slurm_job))
+            ]
+            raise NoReplacementContainerError(
+                job=self.job, ranks=", ".join(lacking[:_SHOWN]), evidence=foreign[:_SHOWN]
+            )
         return chosen
 
     def _require_proof(self, found: ContainerSurvey, suspects: Sequence[str]) -> None:

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, Cont
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
@@ -42,16 +43,17 @@ class ObservedJobState(Enum):
 
 
 def sight_of(
-    job: str, owner: str, answers: Mapping[str, wire.NodeFacts | CwError], hosts: Collection[str]
+    spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError], hosts: Collection[str]
 ) -> tuple[ObservedJobState, list[str]]:
-    """Return the state of a job by all nodes' answers, and the nodes that run it.
+    """Return the state of a spare's job by all nodes' answers, and the nodes that run it.
 
     :param hosts: the nodes on which the job was last seen; none if it has not been.
     """
     awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
-    if running := [node for node, facts in awake.items() if job in facts.running_jobs]:
+    if running := [node for node, facts in awake.items() if spare.job in facts.running_jobs]:
         return ObservedJobState.RUNS, running
-    ranks = [one for one in standbys_in(awake) if one.target.owner == owner and not one.spare]
+    ours = (one for one in standbys_in(awake) if one.target.owner == spare.target.owner and not one.spare)
+    ranks = [one for one in ours if not one.other_slurm_job(spare.target.labels.get(JOB_LABEL, ""))]
     if any(facts.restores for facts in awake.values()) or any(one.tree == 0 for one in ranks):
         return ObservedJobState.GATHERS, []
     if ranks:
@@ -101,7 +103,7 @@ class SpareWatch:
         return ObservedJobState.ENDED if self._hosts and lasted > patience else sight
 
     def _ask(self) -> ObservedJobState:
-        job, owner, path = self._caller.job, self._caller.container.owner, self._caller.settings.cluster
+        job, spare, path = self._caller.job, self._caller.standby, self._caller.settings.cluster
         assert path is not None
         try:
             cluster = Cluster.load(path)  # nodes come and go while a spare waits
@@ -109,13 +111,10 @@ class SpareWatch:
             return self._sight if self._sight is not ObservedJobState.ABSENT else ObservedJobState.SILENT
         if self._sight is ObservedJobState.RUNS:
             one = [node for node in self._hosts if node in cluster.nodes][:1]
-            if (
-                sight_of(job, owner, describe_nodes(job, cluster.only(one), one), one)[0]
-                is ObservedJobState.RUNS
-            ):
+            if sight_of(spare, describe_nodes(job, cluster.only(one), one), one)[0] is ObservedJobState.RUNS:
                 return ObservedJobState.RUNS
         answers = describe_nodes_patiently(job, cluster)[0]
-        sight, running = sight_of(job, owner, answers, self._hosts)
+        sight, running = sight_of(spare, answers, self._hosts)
         for node, facts in answers.items():
             if not isinstance(facts, CwError) and 0 in facts.running_trees:
                 self._require_same_slurm_job(cluster, node)

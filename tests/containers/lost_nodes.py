@@ -27,6 +27,7 @@ class Ranks(Pods):
         network, address = self.network()
         self.master = self.master or address
         env = {"RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": self.master, "MASTER_PORT": 2000}
+        env |= how.pop("env", {})
         command = ["sh", "-c", wrapper, "sh", "python3", "/jobs/exchange.py", *EXCHANGE[1:]]
         command += ["--out", "/out", "--slow-while", "/out/slow"]
         how |= {"volumes": [JOBS, f"{self.out}:/out"], "network": network, "env": env}

@@ -129,6 +129,29 @@ def test_silence_is_not_death_until_recover_says_so(job, undisturbed):  # noqa: 
 
 
 @pytest.mark.slow
+def test_a_container_of_another_slurm_job_gets_no_rank(job, undisturbed):  # noqa: F811
+    ours, other = {"SLURM_JOB_ID": 7}, {"SLURM_JOB_ID": 8}
+    first, second = job.rank(0, "n1", STAY, env=ours), job.rank(1, "n2", STAY, env=ours)
+    snapshot = job.snapshot()
+    spare = job.rank(2, "n3", STAY, env=ours)
+    spare.await_log("waiting as a spare")
+    stranger = job.rank(0, "n3", STAY, env=other)
+    stranger.await_log("is already running")
+    job.power_off("n1", first)
+    spare.await_log(f"goes on from {snapshot}")
+    job.wait_steps(2)
+
+    stranger.remove()
+    second.remove()
+    stranger = job.rank(1, "n2", STAY, env=other)
+    stranger.await_log("rank 1 on n2 waits in Slurm job 8; the job runs in 7")
+    third = job.rank(1, "n3", STAY, env=ours)
+    third.await_log(f"goes on from {snapshot}")
+    assert job.finish() == undisturbed
+    assert [spare.wait(), third.wait(), "goes on from" in stranger.logs()] == [0, 0, False]
+
+
+@pytest.mark.slow
 def test_a_job_that_fails_by_itself_ends_with_its_status(job):
     fails = '"$@" & until [ -e /out/fail ]; do sleep 0.1; done; exit 42'
     boxes = [job.rank(0, "n1", STAY), job.rank(1, "n2", STAY, wrapper=fails)]

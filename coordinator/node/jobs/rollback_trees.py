@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree
 from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_incarnation
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 
 
 def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainerTreesAnswer:
@@ -50,6 +51,7 @@ def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJ
         "standby": record.standby if trees else "",
         "trees": trees,
         "order": rollback_order(record),
+        "slurm_job": record.labels.get(JOB_LABEL, ""),
     }
 
 

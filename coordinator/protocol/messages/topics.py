@@ -141,6 +141,8 @@ class ContainerTreeJson(TypedDict):
     trees: int
     """That standby's `--nnodes`."""
     order: RollbackOrder | None
+    slurm_job: str
+    """The Slurm job that its container runs in, or empty."""
 
 
 class ContainerTreesAnswer(TypedDict):

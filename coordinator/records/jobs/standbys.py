@@ -13,6 +13,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.records.jobs.local import ARRIVING, JobRecord, check_name
 from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.state import make_private_dir, read_json, write_json
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
@@ -136,6 +137,11 @@ class Standby:
     @property
     def spare(self) -> bool:
         return self.tree >= self.trees
+
+    def other_slurm_job(self, own: str) -> str:
+        """Return the standby's Slurm job if it is not `own`; empty if it is, or if either is none."""
+        other = self.target.labels.get(JOB_LABEL, own)
+        return other if own and other != own else ""
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Standby:
