@@ -25,6 +25,7 @@ from tests.containers.runtimes import Runtime
 from tests.engine import alive, eventually, losses
 from tests.lab.cluster import EXCHANGE, TRAINING
 from tests.lab.conftest import make_lab, undisturbed, undisturbed_training  # noqa: F401
+from tests.lab.test_healing import Runner
 from tests.lab.test_slurm import PAGE, start_now
 from tests.slurm import Slurm
 
@@ -37,6 +38,9 @@ _ENDS = int(time.time()) + 86400
 
 class Batch(Pods):
     """The documented script for two ranks. All other nodes of the lab are spares."""
+
+    stay = False
+    """Whether the standbys get `--stay`."""
 
     def __init__(self, engine, lab, stack: ExitStack, *, torch: bool) -> None:
         super().__init__(engine, lab, None, ())
@@ -76,6 +80,8 @@ class Batch(Pods):
             "NNODES=8": "NNODES=2",
             r"apptainer exec .*\.sif": str(self.container),
         }
+        if self.stay:
+            changes["--on-signal"] = "--stay --on-signal"
         if self.torch:
             python = shlex.join(self.python).replace("IFNAME=lo", "IFNAME=eth0")
             changes["torchrun"] = f"{python} -m torch.distributed.run"
@@ -192,6 +198,41 @@ def test_a_drain_and_a_death(make_batch, request, program):
     job.assert_in_step("n4", 1, step=1)
     assert job.slurm.facts(job.number)["Restarts"] == "0"
     assert job.complete() == request.getfixturevalue("undisturbed_training" if job.torch else "undisturbed")
+
+
+def test_a_policy_moves_a_drained_node_and_recover_replaces_a_dead_one(make_batch, undisturbed):  # noqa: F811
+    job = make_batch(4)
+    job.stay = True
+    job.submit(4)
+    job.engine.environment |= {**job.slurm.own, "CW_SNAPSHOT_STATE_DIR": str(job.state("n1"))}
+    runner = Runner(job)
+    runner.selects = job.name
+    job.wait_spare("n3")
+    job.wait_spare("n4")
+    try:
+        runner.start("migrate: {on: [drain], every: 1s}")
+        job.set_state("n2", "DRAIN")
+        runner.says("moved n2 -> n3")
+    finally:
+        runner.stop()
+    job.wait_steps(3)
+    job.assert_in_step("n3", 1, step=0)
+
+    snapshot = job.ok("n1", "take")["snapshot"]
+    job.lab.kill("n3", confirmed=False)
+    done = job.engine.run("recover", job.name, "--assume-dead", "n3", "--json")
+    assert (done.code, done.json.get("snapshot")) == (0, snapshot), f"{done.out}\n{job.logs()[0]}"
+    job.wait_steps(3)
+    job.assert_in_step("n1", 0, step=0)
+    job.assert_in_step("n4", 1, step=0)
+
+    # Slurm finds the node dead only later, and then kills the step all the same.
+    snapshot = job.ok("n1", "take")["snapshot"]
+    job.set_state("n3", "DOWN")
+    job.wait_log(f"goes on from {snapshot}")
+    job.wait_steps(3)
+    job.assert_in_step("n4", 1, step=1)
+    assert job.complete() == undisturbed
 
 
 def test_a_notice_and_a_drain_of_the_first_node(make_batch, undisturbed):  # noqa: F811
