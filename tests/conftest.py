@@ -27,6 +27,8 @@ _CHOSEN = pytest.StashKey[Variant]()
 # Tests stay away from this machine's syslog and agent.
 os.environ |= {"CW_SNAPSHOT_AUDIT_SOCKET": "", "CW_SNAPSHOT_SOCKET": "/nonexistent/agent.sock"}
 
+os.environ["FAKE_NCCL_SHM_TAG"] = real_nccl.SHM_TAG
+
 # Many images set this. With it `print` writes a line and its end apart, and ranks that share a log mix
 # their lines.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -142,6 +144,14 @@ def engine(tmp_path: Path, criu_variant: Variant, forks: None) -> Iterator[Engin
         yield made
     finally:
         made.clean_up()
+
+
+@pytest.fixture(autouse=True)
+def nccl_files() -> Iterator[None]:
+    """Remove what killed ranks have left in /dev/shm. It is torn down after the fixtures that end jobs."""
+    yield
+    for path in real_nccl.shared_memory():
+        path.unlink(missing_ok=True)
 
 
 @pytest.fixture(scope="session")

@@ -15,6 +15,7 @@ import pytest
 from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
 from cw_snapshot.lab import agents
 from cw_snapshot.snapshot.network.nccl.control import NcclRanks
+from tests import real_nccl
 from tests.engine import Engine
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job, slow
@@ -75,7 +76,10 @@ def test_ranks_move_to_other_gpus_and_onto_a_former_node(job: NcclJob, program: 
     print(report["pause_seconds"], report["phase_seconds"])
     move(job, "n1", "n2", staying=2)  # with the roots of the unique ids
     job.take()
+    assert real_nccl.shared_memory() or not job.real  # eight: two communicators in each rank
     job.ends_well()
+    # No migration or take has left its eight. The job may end without destroying its last split.
+    assert len(real_nccl.shared_memory()) < 8
 
 
 @pytest.mark.slow

@@ -8,15 +8,18 @@ shows nothing about the driver, GPUDirect, NVLS or speed.
 
 FAKE_CUDA_DEVICE  a device file: with its first CUDA call the process becomes one of the fake driver's
 FAKE_NCCL_TRACE   a folder: each collective or transfer adds a numbered line to the file named as $RANK
+FAKE_NCCL_SHM_TAG four letters with which the names of NCCL's files in /dev/shm begin (shm_names.cc)
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import platform
 import re
 import shutil
+import string
 import sys
 from functools import cache
 from pathlib import Path
@@ -41,6 +44,8 @@ VARIABLES = {
     "NCCL_LL128_BUFFSIZE": str(1 << 16),
 }
 """A job on this NCCL needs them."""
+SHM_TAG = "".join(string.ascii_letters[os.getpid() // 52**place % 52] for place in range(4))
+"""This process's pid, as FAKE_NCCL_SHM_TAG."""
 CUDA_HEADERS = ("nvidia-cuda-runtime==13.0.96", "nvidia-cuda-crt==13.0.88")
 _PACKAGE = "libnccl-dev"
 _FOLDER = CACHE.with_name("nccl")
@@ -96,6 +101,11 @@ needed = pytest.mark.skipif(not there(), reason=missing())
 """Marks a test that our own stand-in for NCCL can't serve."""
 
 
+def shared_memory() -> set[Path]:
+    """NCCL's files of the ranks that this process's tests have started outside containers."""
+    return set(Path("/dev/shm").glob(f"nccl-{SHM_TAG}??"))
+
+
 def _link(folder: Path) -> None:
     shared = ("-shared", "-fPIC", "-O1", "-Wno-unused-parameter")
     includes = (f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-isystem", str(_UNPACKED / "include"))
@@ -109,10 +119,11 @@ def _link(folder: Path) -> None:
     archive = _UNPACKED / "libnccl_static.a"
     public = re.findall(r" [TW] (nccl[A-Za-z]+)$", output("nm", archive), re.MULTILINE)
     compile_cc(
-        [HERE / "device_code.cc"],
+        [HERE / "device_code.cc", HERE / "shm_names.cc"],
         folder / "libnccl.so.2",
         *(*shared, "-fvisibility=hidden", "-s", str(cuda), str(archive)),
         *(f"-Wl,-u,{name}" for name in public),
+        "-Wl,--wrap=mkstemp",
         # Debian 12's ld, if it may relax, turns a push of a GOT entry into a call: any profiler then crashes.
         "-Wl,--no-relax,--no-undefined,-soname,libnccl.so.2,-rpath,$ORIGIN",
     )
