@@ -35,7 +35,8 @@ class MigrationUnfinishedError(CwError):
 class MigratedTreeLostError(CwError):
     """Job {job} {state}, but no longer runs on {nodes}.
 
-    Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
+    Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot. Behind cw-standby, starting all
+    its containers anew restores it.
     """
 
     code = "moved-tree-lost"

@@ -96,6 +96,8 @@ class DyingPods(MovingPods):
         said = command.communicate()[0]
         code = json.loads(said or "{}").get("code")
         print(victim, phase, command.returncode, code, file=sys.stderr)
+        if victim == "destination-standby" and phase in ("ahead", "open", "rebuild"):
+            assert "no longer waits" in said and (command.returncode == 3) == (phase != "rebuild"), said
         if code == "moved-tree-lost":
             assert command.returncode == 10 and node in said, said
             self._restore()

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.slurm_allocation import with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
 from cw_snapshot.snapshot.migration import container_requirements
+from cw_snapshot.snapshot.migration.paused_tree import PausedProcess
 
 
 class StandbyGoneError(CwError):
@@ -61,6 +62,12 @@ class ArrivalContainer:
             ends=waiting.ends,
             former_addresses=former_addresses,
         )
+
+    def require_alive(self, job: str) -> None:
+        """Raise :class:`StandbyGoneError` if the container has ended since it was checked."""
+        standby = self._waiting.placeholder
+        if PausedProcess(standby.pid, standby.starttime).is_dying():
+            raise StandbyGoneError(job=job)
 
     def end_if_unfit(self, error: BaseException | None) -> None:
         """End the container with the error if its files have failed the migration. They would fail the next

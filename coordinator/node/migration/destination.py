@@ -138,6 +138,8 @@ class DestinationParticipant(MigrationParticipant):
         )
 
     def _open(self) -> None:
+        if self._into:
+            self._into.require_alive(self._request.job)  # the job is not paused yet
         self._target.open()
         if self._target.launched is not None:  # without a pre-copy, only REBUILD makes the tree
             self._register()
@@ -147,8 +149,10 @@ class DestinationParticipant(MigrationParticipant):
         try:
             self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
         except (CwError, OSError) as error:
-            if self._into and (cause := self._into.limits.failure_cause()):
-                raise cause from error
+            if self._into:
+                if cause := self._into.limits.failure_cause():
+                    raise cause from error
+                self._into.require_alive(self._request.job)
             raise
         self._target.reset(self._rerouting["routes"].get("outside", ()))
         self._register()
