@@ -19,8 +19,9 @@ from cw_snapshot.coordinator.cluster.standbys import (
 )
 from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.migration.flow_check import FlowEnd, check_container_flows
 from cw_snapshot.coordinator.migration.plan import MigrationRequest
-from cw_snapshot.coordinator.migration.rerouting import Rerouting
+from cw_snapshot.coordinator.migration.rerouting import Rerouting, Sockets
 from cw_snapshot.coordinator.node.operations.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import container_fields
@@ -43,6 +44,8 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
 _SHOWN = 8
+_PROBED_PATHS = 3
+"""For each migrating tree. Rank 0 may have thousands, but a cluster has one kind of network."""
 
 
 class NoStandbyError(CwError):
@@ -204,6 +207,25 @@ class ContainerMoves:
                 raise UsageError(what=f"the trees in the network of {old[tree]} can only move together")
         first_nodes = [] if names else job.first_nodes
         return Rerouting(replace(job, nodes=old, first_nodes=first_nodes), moves, interfaces)
+
+    def check_flows(self, rerouting: Rerouting, sockets: Sockets) -> tuple[list[Finding], list[str]]:
+        """Test the network on paths that the migrated connections will take. Return refusals and notes."""
+
+        def end(tree: int, address: str) -> FlowEnd:
+            if new := self.into.get(tree):
+                return FlowEnd(new.node, tree, new.target.key, address)
+            return FlowEnd(self._job.nodes[tree], tree, "", address)
+
+        pairs = [
+            (end(tree, own), end(peer, theirs))
+            for tree in sockets
+            for own, peer, theirs in rerouting.peers(tree, sockets)[:_PROBED_PATHS]
+        ]
+        if not pairs:
+            return [], []
+        return check_container_flows(
+            self._job.id, self._executor.cluster, pairs, rerouting.used_ports(sockets)
+        )
 
     def job_after(self, rerouted: ClusterJob) -> ClusterJob:
         """Return the job's record after the commit, given the one that :meth:`rerouting` has computed."""

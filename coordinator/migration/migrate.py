@@ -204,6 +204,7 @@ class _Migration:
         self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done, rounds)
         self._done = self._driver.result
         self._findings: list[Finding] = []
+        self._unchecked: list[str] = []
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
         decider = DecidingNode(
@@ -345,9 +346,11 @@ class _Migration:
         self._executor.before_phase(phase)
         if phase is Phase.AHEAD:
             planned = self._of_sources(migration_messages.PLAN)
-            self._findings = self._rerouting.findings(
-                {t: f["outline"]["sockets"] for t, f in planned.items()}
-            )
+            sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
+            self._findings = self._rerouting.findings(sockets)
+            if self._containers:
+                stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
+                self._findings += stopped
             what, fix = (
                 "the job's connections would be mixed up with another program's",
                 "choose another node",
@@ -463,6 +466,7 @@ class _Migration:
             if f.code != "tcp-outside"  # a tree alone can't tell; rerouting can
         ]
         report.notes = [f"{name}: {note}" for name, result in results for note in result.get("notes", [])]
+        report.notes += self._unchecked
         last = migration_messages.UP if self._request.gpu else migration_messages.GO
         if len(resumed := done.results(last)) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())

@@ -112,6 +112,24 @@ class Rerouting:
         """Return the address changes to make in a migrating tree's criu images."""
         return AddressTables(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
 
+    def peers(self, tree: int, sockets: Sockets) -> list[tuple[str, int, str]]:
+        """Return the paths that a migrating tree's TCP connections to the job's other nodes will take: its
+        own new address, a tree of the other node, and that tree's address after the migration.
+        """
+        nodes = self._job.nodes
+        tree_at = {address: other for other, node in enumerate(nodes) for address in self._addresses[node]}
+        paths = (
+            (self._new[flow.local], tree_at[flow.remote], self._new_address(flow.remote))
+            for flow, _ in _flows(sockets[tree])
+            if flow.kind == "tcp" and flow.local in self._new
+            if flow.remote in tree_at and flow.remote not in self._addresses[nodes[tree]]
+        )
+        return list(dict.fromkeys(paths))
+
+    def used_ports(self, sockets: Sockets) -> set[int]:
+        """Return the local ports of the migrating trees."""
+        return {flow.local_port for described in sockets.values() for flow, _ in _flows(described)}
+
     def findings(self, sockets: Sockets) -> list[Finding]:
         """Return findings about the sockets and addresses that the migration would break."""
         found = [finding for tree in sockets for finding in self._findings(tree, sockets)]

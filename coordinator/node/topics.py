@@ -8,7 +8,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
-from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER
+from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, CONTAINER_FLOW
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
@@ -99,9 +99,11 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
             REPOSITORY: REPOSITORY.answered_by(checkup.repository),
         }
         return checks[topic]
-    if topic == topics.FLOW_ECHO:
+    if topic in (topics.FLOW_ECHO, CONTAINER_FLOW):
         from cw_snapshot.coordinator.node.monitoring import flow_probe
 
+        if topic == CONTAINER_FLOW:
+            return CONTAINER_FLOW.answered_by(flow_probe.in_container)
         return topics.FLOW_ECHO.answered_by(flow_probe.echo)
     if topic in (topics.NICS, topics.LINK_LISTEN, topics.LINK_MEASURE, topics.LINK_CLOSE):
         from cw_snapshot.coordinator.node.monitoring import link_probe

@@ -62,6 +62,10 @@ QUIESCE_RETRY = 0.3 * _SECOND
 """How long the ranks run between two tries to reach a quiesce point."""
 DIAL = 10 * _SECOND
 """Time for a migration's destination to connect to its source."""
+FLOW_ACK = 10 * _SECOND
+"""Time for a container's kernel to acknowledge a test flow. A lost packet is sent again after 3 and 9 s."""
+FLOW_HELD = 60 * _SECOND
+"""How long the receiving end of that flow stays open, unless the sender resets it."""
 CLAIMS_DIAL = 3 * _SECOND
 """Time for each step in which a tree connects to the first tree of its group. It begins before the pause."""
 CLAIMS_ANSWER = 30 * _SECOND

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from cw_snapshot.lab import namespaces
 from tests.containers.image import JOBS
 from tests.containers.moves import MovingPods
 from tests.containers.pods import NOTICE
@@ -87,3 +88,44 @@ def test_one_container_moves_with_its_files_and_unfit_ones_are_refused(pods):
     pods.slow.write_text("dial the first address")
     old.await_log("dialled kept True")
     assert old.wait() == 0
+
+
+@pytest.mark.slow
+def test_a_network_that_stops_flows_without_a_syn_is_refused(pods, undisturbed):  # noqa: F811
+    switch = namespaces.command_prefix(pods.lab.plan.switch)
+    namespaces.run([*switch, "tee", "/proc/sys/net/bridge/bridge-nf-call-iptables"], "1")
+
+    def firewall(rule, inside=switch, hook="forward"):
+        chain = f"chain rules {{ type filter hook {hook} priority 0; {rule}; }}"
+        table = f"table ip plugin\ndelete table ip plugin\ntable ip plugin {{\n{chain}\n}}\n"
+        namespaces.run([*inside, "nft", "-f", "-"], table)
+
+    def refusal(*words):
+        done = pods.move("n1", "--from", "n2", *words)
+        assert (done.code, done.json["code"]) == (3, "move-refused"), done
+        [line] = done.json["evidence"]
+        assert "without a SYN" in line
+        pods.wait_steps(2)
+        return line
+
+    healthy = "ct state invalid drop"  # as kube-proxy does; such flows are new to conntrack
+    firewall(healthy)
+    boxes = [pods.rank("n1", 0), pods.rank("n2", 1)]
+    pods.wait_steps(3)
+    pods.waiting("n1", pods.rank("n1", 1))
+    without_syn = "tcp flags & syn == 0 ct state new,invalid"
+
+    firewall(f"ip daddr != {pods.master} {without_syn} drop")
+    assert f"from {pods.master} on n1 to" in (line := refusal()) and "no acknowledgement" in line
+    firewall(healthy)
+
+    # Calico's eBPF mode resets them. The switch has no route for that, so the container's namespace does it.
+    first = namespaces.command_prefix(boxes[0].network.rpartition("/")[2])
+    firewall(f"tcp dport != 2000 {without_syn} reject with tcp reset", first, "input")
+    assert f"to {pods.master} on n1: Connection reset" in refusal("--plan")
+    firewall(healthy, first, "input")
+
+    done = pods.move("n1", "--from", "n2")
+    moved(done, boxes[1])
+    assert "not checked" not in str(done.json)
+    assert pods.finish() == undisturbed

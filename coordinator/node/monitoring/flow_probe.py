@@ -1,26 +1,37 @@
-"""Open a TCP connection without a SYN, as a restore does, so that `doctor` can test whether the network
-passes it.
+"""Open a TCP connection without a SYN, as a restore does, so that `doctor` and `migrate` can test whether
+the network passes it.
 """
 
 from __future__ import annotations
 
+import fcntl
+import os
 import socket
 import struct
+import termios
 import threading
+import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerFlowAnswer, ContainerFlowQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoAnswer, FlowEchoQuestion
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.network import netns
 
-_REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ = 19, 20, 21
+_REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ, _REPAIR_WINDOW = 19, 20, 21, 29
 _ON, _OFF_IN_SILENCE = 1, -1
 _QUEUES = (1, 2)
 """The two queues of a socket in TCP repair mode: TCP_RECV_QUEUE and TCP_SEND_QUEUE. This file's TCP constants
 are from linux/tcp.h.
 """
-_FIRST_SEQUENCE = 1000
+_FIRST_SEQUENCE, _BYTES = 1000, 4096
+_WINDOW = struct.pack("5I", _FIRST_SEQUENCE, _BYTES, _BYTES, _BYTES, _FIRST_SEQUENCE)
+"""A `struct tcp_repair_window`. Without it the window is closed, and the first byte waits for a probe."""
 
 
 def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> None:
@@ -38,6 +49,7 @@ def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> No
     if own:
         end.bind(tuple(own))
     end.connect(tuple(peer))
+    end.setsockopt(socket.IPPROTO_TCP, _REPAIR_WINDOW, _WINDOW)
     end.setsockopt(socket.IPPROTO_TCP, _REPAIR, _OFF_IN_SILENCE)
     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
@@ -55,6 +67,54 @@ def echo(_node: str, _settings: Settings, question: FlowEchoQuestion) -> FlowEch
     end.settimeout(float(question["seconds"]))
     threading.Thread(target=_serve, args=(end,), daemon=True).start()
     return {"problem": ""}
+
+
+def in_container(node: str, settings: Settings, question: ContainerFlowQuestion) -> ContainerFlowAnswer:
+    """Answer the coordinator's question `container-flow`. No process enters the container.
+
+    :raises CwError: the tree does not run here.
+    """
+    job, key = question["job"], question["standby"]
+    if key:
+        waiting = (one.target for one in StandbyRegistry(settings.state_dir).waiting(job))
+        if not (pid := next((one.placeholder.pid for one in waiting if one.key == key), 0)):
+            return {"problem": f"the container on {node} no longer waits", "stopped": ""}
+    else:
+        pid = tree_store(settings.state_dir, question["tree"]).running(job).root_pid
+    with ExitStack() as held:
+        try:
+            with netns.network_of(pid):
+                family = socket.AF_INET6 if ":" in question["own"][0] else socket.AF_INET
+                end = held.enter_context(socket.socket(family))
+            establish(end, question["own"], question["peer"])
+        except OSError as error:
+            return {"problem": f"node {node}: {error}", "stopped": ""}
+        if question["sends"]:
+            return {"problem": "", "stopped": _why_unacknowledged(end)}
+        end.settimeout(deadlines.FLOW_HELD.total_seconds())
+        threading.Thread(target=_serve, args=(end,), daemon=True).start()
+        held.pop_all()
+    return {"problem": "", "stopped": ""}
+
+
+def _why_unacknowledged(end: socket.socket) -> str:
+    """Send a byte, and return why the peer does not acknowledge it; "" if it does.
+
+    The peer's kernel does that, however busy its agent is. We count polls and do not read a clock, so a stall
+    of this machine does not use up the time.
+    """
+    try:
+        end.sendall(b"?")
+    except OSError as error:
+        return str(error.strerror)
+    for _ in range(deadlines.FLOW_ACK // deadlines.POLL):
+        unacknowledged = any(fcntl.ioctl(end, termios.TIOCOUTQ, bytes(4)))  # SIOCOUTQ in tcp(7)
+        if number := end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            return os.strerror(number)
+        if not unacknowledged:
+            return ""
+        time.sleep(deadlines.POLL.total_seconds())
+    return f"no acknowledgement in {deadlines.FLOW_ACK.total_seconds():g} s"
 
 
 def _serve(end: socket.socket) -> None:

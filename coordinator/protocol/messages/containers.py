@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, TypedDict
 
-from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Topic
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Topic, TreeQuestion
 
 
 class ContainerQuestion(JobQuestion):
@@ -22,6 +23,28 @@ class ContainerAnswer(TypedDict):
 
 
 CONTAINER: Topic[ContainerQuestion, ContainerAnswer] = Topic("container")
+
+
+class ContainerFlowQuestion(TreeQuestion):
+    """Asks for one end of a TCP connection without a SYN, in the network of the tree's container."""
+
+    standby: str
+    """Unless empty, use the container of this waiting standby (PID-STARTTIME) instead."""
+    own: Sequence[Any]
+    """The IP address and port of this end."""
+    peer: Sequence[Any]
+    sends: bool
+    """Send a byte and wait for its acknowledgement. Otherwise answer at once, and keep the end open."""
+
+
+class ContainerFlowAnswer(TypedDict):
+    problem: str
+    """Why the end could not be opened; empty if it could."""
+    stopped: str
+    """Why the byte counts as stopped by the network; empty if it was acknowledged, or none was sent."""
+
+
+CONTAINER_FLOW: Topic[ContainerFlowQuestion, ContainerFlowAnswer] = Topic("container-flow")
 
 
 class ContainerMigrationInfo(TypedDict, total=False):

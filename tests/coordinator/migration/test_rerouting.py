@@ -72,3 +72,10 @@ def test_a_former_node_gets_its_address_back() -> None:
     move = Rerouting(job, {"n2": "n3"}, NODES)
     assert move.job_after({1: []}).former_addresses == {"10.0.0.6": "10.0.0.3"}
     assert [finding.code for finding in move.findings({1: []})] == ["former-node"]
+
+
+def test_the_paths_of_connections_between_nodes() -> None:
+    remotes = ["10.0.0.1:80", "10.0.0.1:81", "10.0.0.4:80", "10.0.0.2:80", "192.0.2.1:80", ""]
+    sockets = {1: [tcp("10.0.0.2:5000", remote) for remote in remotes]}
+    paths = Rerouting(JOB, {"n2": "n3", "n4": "n5"}, NODES).peers(1, sockets)
+    assert paths == [("10.0.0.3", 0, "10.0.0.1"), ("10.0.0.3", 2, "10.0.0.5")]

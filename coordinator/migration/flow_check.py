@@ -1,0 +1,93 @@
+"""Check, before the pause, that the network between containers passes TCP flows without a SYN.
+
+A migrated connection goes on between a new pair of addresses, for which no firewall has seen a handshake. One
+that stops such flows, as Calico's eBPF mode does, would end the job after the commit.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.containers import (
+    CONTAINER_FLOW,
+    ContainerFlowAnswer,
+    ContainerFlowQuestion,
+)
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, refusal
+
+_PORTS = range(32768, 61000)
+"""Linux's ephemeral ports, which a job does not bind by number."""
+_WHAT = (
+    "the network stops TCP flows without a SYN between the job's containers: its connections would be lost"
+)
+_FIX = (
+    "allow all TCP ports between them, in both directions, and let the network pick up such flows: Calico "
+    "without its eBPF mode, no firewall rule against new connections without a SYN, and "
+    "net.netfilter.nf_conntrack_tcp_loose = 1. Pass --force if the job reconnects, or if the network passes "
+    "its own ports. A restore needs such flows too"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class FlowEnd:
+    """One end of a connection after the migration."""
+
+    node: str
+    tree: int
+    standby: str
+    """The standby that is to receive the tree, as PID-STARTTIME; empty if the tree stays."""
+    address: str
+
+    def __str__(self) -> str:
+        return f"{self.address} on {self.node}"
+
+
+def check_container_flows(
+    job: str, cluster: Cluster, pairs: Sequence[tuple[FlowEnd, FlowEnd]], used: Collection[int]
+) -> tuple[list[Finding], list[str]]:
+    """Send a flow each way between each pair, since either end may send first. Return refusals, and notes
+    on what could not be checked.
+
+    :param used: the ports of the migrating trees, which must stay free.
+    """
+    ways = [way for one, other in pairs for way in ((one, other), (other, one))]
+    free = [port for port in _PORTS if port not in used] or _PORTS
+    with cluster.connect([sender.node for sender, _ in ways]) as clients:
+        probes = {
+            way: partial(_probe, job, clients, *way, random.choices(free, k=2))  # noqa: S311
+            for way in ways
+        }
+        answers = ask_all(probes, only_reads=True)
+    found, unknown = [], set()
+    for (sender, receiver), answer in answers.items():
+        if isinstance(answer, CwError):
+            unknown.add(answer.message)
+        elif answer["problem"]:
+            unknown.add(answer["problem"])
+        elif why := answer["stopped"]:
+            found.append(refusal("restored-flows", _WHAT, f"from {sender} to {receiver}: {why}", _FIX))
+    return found, [f"not checked whether migrated TCP connections pass: {why}" for why in sorted(unknown)]
+
+
+def _probe(
+    job: str, clients: Mapping[str, AgentClient], sender: FlowEnd, receiver: FlowEnd, ports: Sequence[int]
+) -> ContainerFlowAnswer:
+    ends = {sender: (sender.address, ports[0]), receiver: (receiver.address, ports[1])}
+    began = time.monotonic()
+    for own, peer in ((receiver, sender), (sender, receiver)):
+        question = ContainerFlowQuestion(
+            job=job, tree=own.tree, standby=own.standby, own=ends[own], peer=ends[peer], sends=own is sender
+        )
+        answer = clients[own.node].ask(CONTAINER_FLOW, question, deadlines.FLOW_HELD)
+        if answer["problem"]:
+            return answer
+    if answer["stopped"] and time.monotonic() - began >= deadlines.FLOW_HELD.total_seconds():
+        return {"problem": "the agents were too slow", "stopped": ""}  # the receiver may have closed its end
+    return answer
