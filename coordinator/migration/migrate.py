@@ -225,7 +225,11 @@ class _Migration:
             host, *more = paths
             self._paths[tree] = {other: paths[other] for other in more}
             node_requests[tree] = node_request(
-                tree, MigrationRole.SOURCE, link_host=host, link_key=secrets.token_bytes(32)
+                tree,
+                MigrationRole.SOURCE,
+                link_host=host,
+                more_link_hosts=tuple(more),
+                link_key=secrets.token_bytes(32),
             )
             node_requests.append(
                 replace(

@@ -160,6 +160,7 @@ class NodeMigrationRequest:
     """The operation's id. It is set only on the node, from the coordinator's first gRPC message."""
     nccl: timedelta | None = None
     """The time limit for destroying the job's NCCL communicators; None without `migrate --gpu`."""
+    more_link_hosts: tuple[str, ...] = ()
     containers: bool = field(default=False, compare=False)
     """Whether the coordinator is ready to migrate containers. On the wire, its protocol version says so."""
 

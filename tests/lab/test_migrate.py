@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from cw_snapshot.lab import namespaces
 from tests.engine import losses
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.conftest import undisturbed_losses
@@ -74,6 +76,28 @@ def test_several_at_once(engine, make_lab, tmp_path_factory):
     assert len(cluster.migrate("n3", "n1")["trees"]) == 2, "two trees of one node"
     assert cluster.finish() == undisturbed_losses(tmp_path_factory.mktemp("six"), EXCHANGE, 6)
     assert_no_step_twice(cluster)
+
+
+@pytest.mark.slow
+def test_the_source_listens_only_where_pages_are_sent(cluster, engine):
+    cluster.train("n1,n2", run=RANKS)
+    node = cluster.lab.node("n2")
+    eth0, eth1 = (str(port.ipv4.ip) for port in node.nics)
+
+    def listeners():
+        lines = namespaces.run([*namespaces.command_prefix(node.namespace), "ss", "-Htln"]).splitlines()
+        return {line.split()[3] for line in lines}
+
+    before = listeners()
+    for options, expected in ((("--interface", "eth1"), {eth1}), ((), {eth0, eth1})):
+        seen = set()
+        with ThreadPoolExecutor(1) as aside:
+            while not seen >= expected:  # it listens only until the destination has connected
+                plan = aside.submit(engine.ok, "migrate", "train", "--from", "n2", "--plan", *options)
+                while not plan.done():
+                    seen |= {one.rpartition(":")[0] for one in listeners() - before}
+                plan.result()
+        assert seen == expected
 
 
 def test_an_operator_empties_nodes(cluster, engine, undisturbed):

@@ -33,7 +33,6 @@ from cw_snapshot.snapshot.cost.calibration import cores
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
-from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
@@ -70,8 +69,7 @@ class SourceParticipant(MigrationParticipant):
             library_bytes=context.settings.library_copies,
             gpu=request.gpu,
         )
-        others = (min(own, key=lambda address: ":" in address) for own in netns.addresses().values())
-        self._stream = PageStreamSender(request.link_host, request.link_key, {*others} - {request.link_host})
+        self._stream = PageStreamSender(request.link_host, request.link_key, request.more_link_hosts)
 
     def _handlers(self) -> PhaseHandlers:
         return {

@@ -392,7 +392,7 @@ class Placeholder(_message.Message):
     def __init__(self, pid: _Optional[int] = ..., starttime: _Optional[int] = ..., tether: _Optional[int] = ...) -> None: ...
 
 class BeginMove(_message.Message):
-    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds")
+    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds", "more_link_hosts")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -435,6 +435,7 @@ class BeginMove(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MORE_LINK_HOSTS_FIELD_NUMBER: _ClassVar[int]
     role: str
     plan_only: bool
     decider: str
@@ -449,7 +450,8 @@ class BeginMove(_message.Message):
     endpoints: _containers.ScalarMap[str, str]
     former_addresses: _containers.ScalarMap[str, str]
     nccl_seconds: float
-    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ...) -> None: ...
+    more_link_hosts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ..., more_link_hosts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("epoch", "phase", "json")

@@ -112,6 +112,7 @@ def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
         decider_key=request.decider.key,
         decides=request.decides,
         link_host=request.link_host,
+        more_link_hosts=request.more_link_hosts,
         link_key=request.link_key,
         trust=request.trust,
         own_addresses=new.own,
@@ -160,6 +161,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             _address_tables(move),
             begin.operation,
             nccl=timedelta(seconds=move.nccl_seconds) or None,
+            more_link_hosts=tuple(move.more_link_hosts),
             containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
         )
     told = begin.restore
