@@ -8,6 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/uio.h>
 #include <unistd.h>
@@ -68,6 +69,22 @@ static int read_through_proc(pid_t pid, const struct iovec *runs, size_t count, 
 	return error;
 }
 
+/* Returns whether all was read. */
+static bool read_directly(pid_t pid, const struct iovec *runs, size_t count, uint8_t *target)
+{
+	for (size_t at = 0; at < count; at += IOV_MAX) {
+		size_t some = count - at < IOV_MAX ? count - at : IOV_MAX;
+		struct iovec all = { target, 0 };
+
+		for (size_t i = 0; i < some; i++)
+			all.iov_len += runs[at + i].iov_len;
+		if (process_vm_readv(pid, &all, 1, runs + at, some, 0) != (ssize_t)all.iov_len)
+			return false;
+		target += all.iov_len;
+	}
+	return true;
+}
+
 /* Write the body of a batch: the `count` pages of process `pid` at `addresses`, then the table of their runs. `body`
  * has room for a row for each page. Returns 0 or an errno.
  *
@@ -76,17 +93,22 @@ static int read_through_proc(pid_t pid, const struct iovec *runs, size_t count, 
 CW_EXPORT int cw_gather(pid_t pid, bool exclusive, size_t page, const uint64_t *addresses, size_t count,
 			uint64_t *zeros, uint8_t *body, struct cw_gathered *result)
 {
-	struct iovec runs[IOV_MAX], all = { body, count * page };
-	uint64_t kept[IOV_MAX];
+	struct iovec *runs;
+	uint64_t *kept;
 	size_t pages = 0, found;
 	int error;
 
-	if (!count || count > IOV_MAX)
+	if (!count)
 		return EINVAL;
+	if (!(runs = malloc(count * (sizeof(*runs) + sizeof(*kept)))))
+		return ENOMEM;
+	kept = (uint64_t *)(runs + count);
 	found = find_runs(addresses, count, page, runs);
-	if (!exclusive || process_vm_readv(pid, &all, 1, runs, found, 0) != (ssize_t)all.iov_len)
-		if ((error = read_through_proc(pid, runs, found, body, &result->unreadable)))
-			return error;
+	if ((!exclusive || !read_directly(pid, runs, found, body)) &&
+	    (error = read_through_proc(pid, runs, found, body, &result->unreadable))) {
+		free(runs);
+		return error;
+	}
 	for (size_t i = 0; i < count; i++) {
 		const uint8_t *bytes = body + i * page;
 
@@ -101,5 +123,6 @@ CW_EXPORT int cw_gather(pid_t pid, bool exclusive, size_t page, const uint64_t *
 	result->pages = pages;
 	result->runs = find_runs(kept, pages, page, runs);
 	memcpy(body + pages * page, runs, result->runs * sizeof(*runs));
+	free(runs);
 	return 0;
 }

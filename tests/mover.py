@@ -102,6 +102,8 @@ class Move:
         )
         job.cleanup.callback(self.abort)
 
+    batch_bytes = BATCH_BYTES
+
     def send(self, parcels: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._sending.set()
         buffer = memoryview(bytearray(BATCH_BYTES))

@@ -28,6 +28,8 @@ class Cost:
     count: float
     cpu: float = 0
     """Processor seconds of all threads, and of the child processes that were waited for."""
+    user: float = 0
+    """The part of this process's processor seconds that was not spent in the kernel."""
     gil: float = 0
     """The processor seconds of this process in which it held Python's lock; sampled."""
     memory: int = 0
@@ -49,12 +51,14 @@ def measured(name: str, unit: str, count: float) -> Iterator[Cost]:
     ctypes.CDLL(None).malloc_trim(0)  # or the block would reuse freed memory unseen
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     resident, children, own = _status("VmRSS"), _children_seconds(), time.process_time()
+    user = resource.getrusage(resource.RUSAGE_SELF).ru_utime
     meter.set_sampling(1)
     try:
         yield cost
     finally:
         meter.set_sampling(0)
     own = time.process_time() - own
+    cost.user = resource.getrusage(resource.RUSAGE_SELF).ru_utime - user
     samples, with_gil = (counter.value for counter in counters)
     cost.cpu = own + _children_seconds() - children
     cost.gil = own * with_gil / samples if samples else own

@@ -9,9 +9,12 @@ AES-GCM uses vector instructions: three times as fast as OpenSSL 3.0, which stor
 
 from __future__ import annotations
 
+import mmap
 import secrets
+import select
 import socket
 import struct
+from contextlib import suppress
 from datetime import timedelta
 from itertools import count
 
@@ -34,6 +37,21 @@ _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 15_000),
 )
+_HUGE_PAGE = 2 << 20
+_WAKE_BYTES = 1 << 20
+"""A thread that waits for a large frame is woken when this much has arrived, and not for every packet."""
+
+
+def frame_buffer(size: int) -> memoryview:
+    """Return a buffer of zeros. A large one uses memory only where it is written, and has huge pages if the
+    kernel offers them, which makes copying and encrypting cheaper.
+    """
+    if size < _HUGE_PAGE:
+        return memoryview(bytearray(size))
+    memory = mmap.mmap(-1, size + -size % _HUGE_PAGE, mmap.MAP_PRIVATE)  # Linux aligns such a size
+    with suppress(OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE, 0, size - size % _HUGE_PAGE)
+    return memoryview(memory)[:size]
 
 
 class EncryptedConnection:
@@ -61,8 +79,10 @@ class EncryptedConnection:
         revision: int = 0,
     ) -> None:
         self._link = link
-        self._sealed, self._plain = memoryview(bytearray(most + _TAG)), memoryview(bytearray(most))
-        self._outgoing = bytearray()
+        self._most, self._head = most, frame_buffer(_HEAD.size)
+        self._sealed = self._plain = self._outgoing = frame_buffer(0)
+        self._readable = select.poll()
+        self._readable.register(link, select.POLLIN)
         self._sent, self._received = count(), count()
         for option in _OPTIONS:
             link.setsockopt(*option)
@@ -80,8 +100,8 @@ class EncryptedConnection:
     def send(self, kind: int, data: bytes | memoryview) -> None:
         head, size = _HEAD.pack(kind, len(data)), _HEAD.size + len(data) + _TAG
         if len(self._outgoing) < size:
-            self._outgoing = bytearray(size)
-        frame = memoryview(self._outgoing)[:size]
+            self._outgoing = frame_buffer(1 << size.bit_length())
+        frame = self._outgoing[:size]
         frame[: _HEAD.size] = head
         self._out.encrypt_into(next(self._sent).to_bytes(_NONCE), data, head, frame[_HEAD.size :])
         self._link.sendall(frame)
@@ -90,16 +110,32 @@ class EncryptedConnection:
         """Read and decrypt the next frame. Return its message type, as given to `send`, and its data, in a
         buffer that the next call overwrites.
         """
-        head = self._read(memoryview(bytearray(_HEAD.size)))
+        head = self._read(self._head)
         kind, size = _HEAD.unpack(head)
-        if size > len(self._plain):
+        if size > self._most:
             raise ConnectionError("a frame is too large")
-        sealed, plain = self._read(self._sealed[: size + _TAG]), self._plain[:size]
+        if len(self._sealed) < size + _TAG:
+            room = 1 << (size + _TAG).bit_length()
+            self._sealed, self._plain = frame_buffer(room), frame_buffer(room)
+        sealed, plain = self._sealed[: size + _TAG], self._plain[:size]
+        if size > _WAKE_BYTES and self._link.gettimeout() is None:
+            self._read_large(sealed)
+        else:
+            self._read(sealed)
         try:
             self._in.decrypt_into(next(self._received).to_bytes(_NONCE), sealed, head, plain)
         except InvalidTag as error:
             raise ConnectionError("a frame was damaged, or sealed with another key") from error
         return kind, plain
+
+    def _read_large(self, buffer: memoryview) -> None:
+        # The kernel compares the mark with what is unread, not with what a read still lacks (net/ipv4/tcp.c,
+        # tcp_epollin_ready). So no read may wait while less than the mark is left of the frame.
+        self._link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _WAKE_BYTES)
+        self._read(buffer[:-_WAKE_BYTES])
+        self._readable.poll()
+        self._link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        self._read(buffer[-_WAKE_BYTES:])
 
     def _read(self, buffer: memoryview) -> memoryview:
         at = 0

@@ -15,7 +15,7 @@ import socket
 import struct
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -26,7 +26,7 @@ from typing import NamedTuple
 import zstandard
 
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
-from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection, frame_buffer
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
@@ -36,8 +36,14 @@ MIN_LANES, MAX_LANES = 4, 48
 """The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
 _OLD_CONNECTIONS = 7
 """The number of connections between two ends of which one has revision 0."""
-_REVISION = 1
-"""Since revision 1, the destination chooses the number of connections, and sends a `_JOIN` on each."""
+_REVISION = 2
+"""Since revision 1, the destination chooses the number of connections, and sends a `_JOIN` on each. Since 2,
+it accepts batches of LARGEST_BATCH.
+"""
+LARGEST_BATCH = 32 << 20
+"""The most bytes in a batch on a fast link. Each batch takes the GIL for about the same time, whatever its
+size, and that must not limit the rate.
+"""
 _RAW, _ZSTD, _PROBE, _ACK, _JOIN = range(5)
 _HANDLING = struct.Struct("<d")
 """The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
@@ -64,6 +70,13 @@ class PageStreamError(CwError):
 
     code = "page-link"
     exit_code = ExitCode.ABORTED
+
+
+def batch_bytes_for(rate: float) -> int:
+    """Return the size of batches for lanes of `rate` bytes per second each: the largest power of two that one
+    carries in 0.1 s, within the bounds. That limits the buffers, and the wait for the last batch.
+    """
+    return min(max(1 << int(rate * 0.1).bit_length() >> 1, BATCH_BYTES), LARGEST_BATCH)
 
 
 class CompressionChooser:
@@ -99,6 +112,10 @@ class CompressionChooser:
     def compressed(self, nbytes: int, saved_bytes: int, seconds: float) -> None:
         self._tried = 0.7 * self._tried + nbytes
         self._saved, self._saving = 0.7 * self._saved + saved_bytes, 0.7 * self._saving + seconds
+
+
+def _pack_probe(_buffer: memoryview) -> int:
+    return BATCH_BYTES
 
 
 def _reason(error: OSError) -> str:
@@ -151,7 +168,7 @@ class _Lane:
     def __init__(self, link: socket.socket, connection: EncryptedConnection) -> None:
         self.link, self.connection = link, connection
         self.address: str = link.getsockname()[0]
-        self.buffer = memoryview(bytearray(BATCH_BYTES))
+        self.buffer = frame_buffer(BATCH_BYTES)
         self.compressor = zstandard.ZstdCompressor(level=1)
         self.unacknowledged: deque[tuple[int, float]] = deque()
         """The bytes of each batch in the window, and the seconds that it took to hand them to the kernel."""
@@ -191,6 +208,7 @@ class PageStreamSender(_StreamEnd):
         self._express: queue.Queue[_Lane] = queue.Queue()
         self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
         self._counting = threading.Lock()
+        self.batch_bytes = BATCH_BYTES
         self.wire_bytes = 0
         """Bytes sent to the migration's destination so far, after compression."""
 
@@ -247,7 +265,8 @@ class PageStreamSender(_StreamEnd):
 
     def probe(self) -> float:
         """Measure the rate to the migration's destination with data that does not compress, in bytes per
-        second, and stop using interfaces that are far slower than the others. Call it before :meth:`send`.
+        second. Stop using interfaces that are far slower than the others, and choose `batch_bytes`. Call it
+        before :meth:`send`.
         """
         lanes = self._lanes
         whole, rates = self._measure(lanes)
@@ -260,6 +279,9 @@ class PageStreamSender(_StreamEnd):
                 why = f"it carries {alone / 1e6:.0f} MB/s, and another interface {best / 1e6:.0f}"
                 self.notes.append(f"no pages are sent from {address}: {why}")
         self._use([lane for lane in lanes if lane.address not in slow])
+        if lanes[0].connection.peer_revision >= 2:
+            used = Counter(lane.address for lane in self._lanes)
+            self.batch_bytes = batch_bytes_for(min(rates[one] / used[one] for one in rates.keys() - slow))
         return self._measure(self._lanes)[0] if slow else whole
 
     def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
@@ -268,9 +290,9 @@ class PageStreamSender(_StreamEnd):
         for lane in lanes:
             lane.acknowledged_bytes = 0
         begun = time.monotonic()
-        more = repeat(len, _PROBE_BATCHES * len(lanes))
+        more = repeat(_pack_probe, _PROBE_BATCHES * len(lanes))
         in_time = takewhile(lambda _: time.monotonic() - begun < _PROBE_SECONDS, more)
-        self._send_all(chain([len] * len(lanes), in_time), _PROBE, urgent=False)
+        self._send_all(chain([_pack_probe] * len(lanes), in_time), _PROBE, urgent=False)
 
         def rate(some: Sequence[_Lane]) -> float:
             seconds = max(lane.acknowledged_at for lane in some) - begun
@@ -314,6 +336,8 @@ class PageStreamSender(_StreamEnd):
 
     def _stream(self, lane: _Lane, kind: int, batches: Iterator[BatchPacker]) -> None:
         """Send batches over one lane, and return when all are acknowledged."""
+        if kind == _RAW and len(lane.buffer) < self.batch_bytes:
+            lane.buffer = frame_buffer(self.batch_bytes)
         for pack in batches:
             sent_as, data = kind, lane.buffer[: pack(lane.buffer)]
             if kind == _RAW and self._pace.should_compress():
@@ -429,7 +453,7 @@ class PageStreamReceiver(_StreamEnd):
     def _dial(self, path: PagePath, key: bytes, limit: timedelta) -> _Dialled:
         own = (path.own, 0) if path.own else None
         link = self._keep(socket.create_connection((path.host, path.port), path.limit.total_seconds(), own))
-        connection = EncryptedConnection(link, key, BATCH_BYTES, limit, dialled=True, revision=_REVISION)
+        connection = EncryptedConnection(link, key, LARGEST_BATCH, limit, dialled=True, revision=_REVISION)
         if connection.peer_revision:
             link.settimeout(limit.total_seconds())
             try:
@@ -446,7 +470,7 @@ class PageStreamReceiver(_StreamEnd):
                 kind, data = lane.connection.receive()
                 begun = time.monotonic()
                 if kind == _ZSTD:
-                    if not 0 <= zstandard.frame_content_size(data) <= BATCH_BYTES:
+                    if not 0 <= zstandard.frame_content_size(data) <= LARGEST_BATCH:
                         raise ConnectionError("a batch of pages is too large")
                     data = memoryview(decompressor.decompress(data))
                 if kind != _PROBE:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from array import array
 from collections.abc import Sequence
 
 import numpy as np
@@ -27,6 +28,7 @@ Piece = tuple[int, Buffer]
 
 MOST_PARTS = 1024
 """The most buffers that one vectored system call, such as process_vm_writev(2), accepts (IOV_MAX)."""
+_IOVEC = 16
 
 
 _writev = LIBC.process_vm_writev
@@ -97,16 +99,16 @@ class ProcessMemory:
     def _write(self, pieces: Sequence[Piece]) -> None:
         count = len(pieces)
         # Two arrays of struct iovec: where the bytes are, and where they go.
-        here, there = vectors = np.empty((2, count, 2), np.uint64)
-        here[:, 0] = [_address(data) for _, data in pieces]
-        there[:, 0] = [address for address, _ in pieces]
-        vectors[:, :, 1] = sizes = [len(data) for _, data in pieces]
-        at = 0
+        here, there = array("Q"), array("Q")
+        for address, data in pieces:
+            here.extend((_address(data), len(data)))
+            there.extend((address, len(data)))
+        ours, theirs, at = here.buffer_info()[0], there.buffer_info()[0], 0
         while at < count:
-            left = (here[at:].ctypes.data, count - at, there[at:].ctypes.data, count - at)
-            done = max(0, _writev(self.pid, *left, 0))
-            while at < count and done >= sizes[at]:
-                done -= sizes[at]
+            skipped, left = _IOVEC * at, count - at
+            done = max(0, _writev(self.pid, ours + skipped, left, theirs + skipped, left, 0))
+            while at < count and done >= (size := there[2 * at + 1]):
+                done -= size
                 at += 1
             if at < count:
                 address, data = pieces[at]

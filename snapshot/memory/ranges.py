@@ -4,6 +4,7 @@ pages.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
@@ -117,12 +118,20 @@ class RangeAccumulator:
 
     def __init__(self, first: Ranges | None = None) -> None:
         self._parts = [first or Ranges()]
+        self._edges = array("q")
 
     def add(self, more: Ranges) -> None:
         if more:
             self._parts.append(more)
 
+    def add_range(self, start: int, end: int) -> None:
+        """Add one range, at a small part of the cost of making a `Ranges` of it."""
+        self._edges.extend((start, end))
+
     def all(self) -> Ranges:
+        if self._edges:
+            edges, self._edges = np.array(self._edges, np.int64), array("q")
+            self.add(Ranges.between(edges[::2], edges[1::2]))
         if len(self._parts) > 1:
             self._parts = [Ranges.union(self._parts)]
         return self._parts[0]

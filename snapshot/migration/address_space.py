@@ -20,12 +20,13 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
 from cw_snapshot.snapshot.memory.families import UInt64Array
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
-from cw_snapshot.snapshot.migration.batches import MAX_PAGES, finish_page_batch, page_batch_body
-from cw_snapshot.snapshot.migration.sender import BatchPacker
+from cw_snapshot.snapshot.migration.batches import finish_page_batch, page_batch_body, pages_in_batch
+from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 from cw_snapshot.snapshot.native import load_storage_library
 
 _MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
 _KERNEL_MAPPINGS = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
+_FEWEST_BATCHES = 64
 
 
 class _Gathered(ctypes.Structure):
@@ -117,14 +118,16 @@ class PageSet:
     def bytes(self) -> int:
         return len(self.addresses) * PAGE_SIZE
 
-    def batches(self, count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
+    def batches(self, count: Callable[[int, int], None], most: int = BATCH_BYTES) -> Iterator[BatchPacker]:
         """Split these pages into batches for sending, and yield for each a function that reads its pages into
         a send buffer.
 
         :param count: called for each batch with the bytes that were read, and the bytes that are sent.
+        :param most: the size of the send buffer.
         """
-        for at in range(0, len(self.addresses), MAX_PAGES):
-            yield partial(self._pack, self.addresses[at : at + MAX_PAGES], count)
+        step = pages_in_batch(most)
+        for at in range(0, len(self.addresses), step):
+            yield partial(self._pack, self.addresses[at : at + step], count)
 
     def _pack(self, addresses: UInt64Array, count: Callable[[int, int], None], buffer: memoryview) -> int:
         """Read the pages into a batch, in one C call without the GIL. Return the batch's size."""
@@ -142,13 +145,17 @@ class PageSet:
         return finish_page_batch(buffer, self.ns_pid, result.pages * PAGE_SIZE, result.runs)
 
 
-def interleaved(sets: Sequence[PageSet], count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
+def interleaved(
+    sets: Sequence[PageSet], count: Callable[[int, int], None], most: int
+) -> Iterator[BatchPacker]:
     """Yield the batches of all sets in turn, so that all ranks are read and written at the same time. The
     kernel locks each process's memory separately, and ranks lie on different NUMA nodes.
 
-    :param count: as for :meth:`PageSet.batches`.
+    The other parameters are those of :meth:`PageSet.batches`. Few pages get smaller batches than `most`, or
+    they would not spread over all connections.
     """
-    turns = deque(pages.batches(count) for pages in sets)
+    size = min(most, max(BATCH_BYTES, sum(pages.bytes for pages in sets) // _FEWEST_BATCHES))
+    turns = deque(pages.batches(count, size) for pages in sets)
     while turns:
         if batch := next(batches := turns.popleft(), None):
             turns.append(batches)

@@ -31,7 +31,6 @@ skeleton, may span several batches: there they are the message's total size and 
 """
 _RUN = struct.Struct("<QQ")
 _LENGTH = struct.Struct("<Q")
-MAX_PAGES = (BATCH_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
 
 
 class BatchDamagedError(CwError):
@@ -102,6 +101,11 @@ class ControlMessage:
             buffer[at : at + len(view)] = view
             at += len(view)
         return at
+
+
+def pages_in_batch(batch_bytes: int) -> int:
+    """Return how many pages fit into a batch of this size, however scattered they are."""
+    return (batch_bytes - _HEAD.size) // (PAGE_SIZE + _RUN.size)
 
 
 def page_batch_body(buffer: memoryview, count: int) -> memoryview:
@@ -178,6 +182,11 @@ class BatchDecoder:
 def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
     if (table := len(body) - count * _RUN.size) < 0:
         raise ValueError("it is too short")
-    runs = unpack_runs(body[table:])
-    contents = _split(body[:table], [size for _, size in runs])
-    return PageBatch(ns_pid, [(start, data) for (start, _), data in zip(runs, contents, strict=True)])
+    pieces: list[Piece] = []
+    at = 0
+    for start, size in _RUN.iter_unpack(body[table:]):
+        pieces.append((start, body[at : at + size]))
+        at += size
+    if at != table:
+        raise ValueError("its sizes do not add up")
+    return PageBatch(ns_pid, pieces)

@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 BATCH_BYTES = 2 << 20
-"""The most bytes in one batch of pages or control data that a migration's source sends to its target."""
+"""The most bytes in one batch of control data that a migration's source sends to its target, and in one of
+pages unless the sender allows more.
+"""
 
 BatchPacker = Callable[[memoryview], int]
 """A function that writes one batch of a migration's pages or control data into a reused send buffer of
-BATCH_BYTES, and returns the bytes written.
+the sender's `batch_bytes`, and returns the bytes written.
 """
 
 
@@ -20,6 +22,9 @@ class PageSender(Protocol):
     """Delivers each batch of a migration's pages or control data to the target node exactly once and
     unchanged, or fails.
     """
+
+    batch_bytes: int
+    """The most bytes in a batch of pages; at least BATCH_BYTES."""
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         """Send batches of pages or control data to the migration's target, and return when it has processed

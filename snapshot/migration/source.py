@@ -346,7 +346,7 @@ class MigrationSource:
                 progress(done, total)
 
         if total:
-            self._sender.send(interleaved(sets, count))
+            self._sender.send(interleaved(sets, count, self._sender.batch_bytes))
 
     def _await(self, work: Future[_T]) -> _T:
         try:

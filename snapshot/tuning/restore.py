@@ -52,6 +52,7 @@ class RestoredTuning:
         self._source_pid = source_pid
         self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
+        self._usual: dict[int, NumaPolicy | None] = {}
         self.findings: list[Finding] = []
         """Warnings about the CPU affinity, NUMA policies and I/O priorities that can't be restored on this
         node.
@@ -75,7 +76,13 @@ class RestoredTuning:
         if (process := self._processes.get(pid)) is None:
             write(pid, pieces)
             return
-        usual, parts = self._default_policy(process), defaultdict[NumaPolicy | None, list[Piece]](list)
+        if pid not in self._usual:
+            self._usual[pid] = self._default_policy(process)
+        usual = self._usual[pid]
+        if not (usual or process.ranges):
+            write(pid, pieces)
+            return
+        parts: dict[NumaPolicy | None, list[Piece]] = defaultdict(list)
         for policy, piece in _split_by_range(process, pieces):
             parts[policy or usual].append(piece)
         for policy, some in parts.items():

@@ -1,4 +1,8 @@
 /* Any choice of our own pages, into memory that ends where the largest possible body does. */
+#define _GNU_SOURCE
+#include <limits.h>
+#undef IOV_MAX
+#define IOV_MAX 4 /* so that a batch needs several system calls */
 #include "../../storage_c/gather.c"
 
 #include <assert.h>

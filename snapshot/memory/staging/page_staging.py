@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -25,7 +26,7 @@ from numpy.typing import NDArray
 from cw_snapshot._system.destinations import Destination
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.kernel.vm_io import Piece, ProcessMemory, UnwritableError
 from cw_snapshot.snapshot.memory.pages import ProcessLayout, ProcessSink, private_ranges
 from cw_snapshot.snapshot.memory.ranges import RangeAccumulator, Ranges
@@ -42,6 +43,10 @@ or (None) into a buffer in our own memory.
 
 def _write_failure(_address: int, error: OSError) -> RemapFailedError:
     return RemapFailedError(why=f"criu's memory: {error.strerror}")
+
+
+def _ranges_of(pieces: Sequence[Piece]) -> Ranges:
+    return Ranges.of([(start, len(data)) for start, data in pieces])
 
 
 @dataclass(slots=True)
@@ -92,6 +97,8 @@ class PageStaging:
         self.poured_bytes = 0
         self._mappings = [] if self.obstacle else wanted
         self._processes: dict[int, _StagedProcess] = defaultdict(_StagedProcess)
+        self._borrowers: set[int] = set()
+        """The processes to which a mapping has lent pages."""
         self._lock = threading.RLock()
         self._copied = threading.Condition()
         self._writers = 0
@@ -166,19 +173,21 @@ class PageStaging:
         """Record that these pages of a process go to `target` (criu's memory, the restored process or our
         buffer), and return a function that copies them there and needs no lock.
         """
-        process, ranges = self._processes[pid], Ranges.of([(start, len(data)) for start, data in pieces])
-        self._unshare(pid, ranges)
-        if target is None:
-            process.kept.add(ranges)
-            return lambda: process.pages.write(pieces)
-        if isinstance(target, ProcessSink):
-            process.direct.add(ranges)
-            return lambda: target.write(pieces)
-        for borrower, lent in list(target.lent.items()):  # copy on write
-            for before in self._read(target, lent & ranges):
-                self.write(borrower, before)
-        # A repository leaves out the zero parts of a larger page.
-        target.written.add(ranges if PAGE_SIZE == STORED_PAGE else ranges.widened(PAGE_SIZE))
+        process = self._processes[pid]
+        if self._mappings and pid in self._borrowers:
+            self._unshare(pid, _ranges_of(pieces))
+        if not isinstance(target, StagingMapping):
+            written = process.direct if target else process.kept
+            for start, data in pieces:
+                written.add_range(start, start + len(data))
+            return partial((target or process.pages).write, pieces)
+        if target.lent:  # copy on write
+            ranges = _ranges_of(pieces)
+            for borrower, lent in list(target.lent.items()):
+                for before in self._read(target, lent & ranges):
+                    self.write(borrower, before)
+        for start, data in pieces:  # a repository leaves out the zero parts of a larger page
+            target.written.add_range(start & -PAGE_SIZE, start + len(data) + PAGE_SIZE - 1 & -PAGE_SIZE)
         return lambda: self._into.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:
@@ -224,6 +233,7 @@ class PageStaging:
             for mapping, pages in self._sources(parent).items():
                 if common := pages & left:
                     mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
+                    self._borrowers.add(ns_pid)
                     child.kept = RangeAccumulator(child.kept.all() - common)
                     left -= common
             self.write(ns_pid, self._processes[parent].pages.pieces(left))

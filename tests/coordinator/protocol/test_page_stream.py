@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import select
 import socket
@@ -11,13 +12,15 @@ from contextlib import ExitStack, closing
 from datetime import timedelta
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.protocol import page_stream
-from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.encrypted_connection import _WAKE_BYTES, EncryptedConnection
 from cw_snapshot.coordinator.protocol.page_stream import (
+    LARGEST_BATCH,
     MIN_LANES,
     WINDOW,
     CompressionChooser,
@@ -26,6 +29,12 @@ from cw_snapshot.coordinator.protocol.page_stream import (
     PageStreamReceiver,
     PageStreamSender,
 )
+from cw_snapshot.snapshot.criu.images import VMA_ANON_PRIVATE, Vma
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
+from cw_snapshot.snapshot.migration.address_space import PageSet, interleaved
+from cw_snapshot.snapshot.migration.batches import BatchDecoder, pages_in_batch
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES
 
 KEY, HOST, PATIENT = bytes(range(32)), "127.0.0.1", timedelta(seconds=30)
@@ -60,6 +69,35 @@ def test_every_parcel_has_arrived_once_when_send_returns(sender):
     sender.send(map(pack, sent))
     assert sorted(got) == sorted(sent)
     assert sender.wire_bytes < sum(map(len, sent)), "some were compressed"
+
+
+@pytest.mark.parametrize(
+    ("revision", "rate", "size"), [(2, 1e7, BATCH_BYTES), (2, 5e10, LARGEST_BATCH), (1, 5e10, BATCH_BYTES)]
+)
+def test_a_fast_link_gets_large_batches_if_the_destination_takes_them(
+    sender, monkeypatch, revision, rate, size
+):
+    monkeypatch.setattr(page_stream, "_REVISION", revision)
+    monkeypatch.setattr(sender, "_measure", lambda _: (rate, {HOST: rate}))
+    monkeypatch.setattr(CompressionChooser, "_SAMPLE_EVERY", 2)
+    got = []
+    join(sender, lambda batch: got.append(bytes(batch)))
+    sender.probe()
+    assert sender.batch_bytes == size
+    batch = os.urandom(1024) * (size // 1024)
+    sender.send([pack(batch)] * 2)
+    assert got == [batch] * 2
+    assert size < sender.wire_bytes < 2 * size, "one was compressed"
+
+
+@pytest.mark.parametrize("extra", [-17, -16, -15, 0, 1, 700_001])
+def test_no_frame_waits_for_bytes_that_do_not_come(sender, extra):
+    """The reader of a large frame is woken late, which must hold up neither its end nor a small frame."""
+    got, sent = [], [os.urandom(_WAKE_BYTES + extra), b"small"]
+    join(sender, lambda batch: got.append(bytes(batch)))
+    for batch in sent:
+        sender.send([pack(batch)], urgent=True)
+    assert got == sent
 
 
 def test_a_caller_without_the_key_does_not_get_in_or_in_the_way(sender):
@@ -138,14 +176,44 @@ def test_lanes_use_every_address_that_answers():
             PagePath(*where, "", PATIENT)
             for where in (*((h, sender.ports[h]) for h in hosts), deaf.getsockname())
         ]
-        receiver = PageStreamReceiver(HOST, lambda batch: got.append(together.wait(30)), lambda _: None)
-        together = threading.Barrier(9)
+
+        def take_in(_):
+            if threading.current_thread() not in got:  # later, the lanes need not get equal shares
+                together.wait(30)
+            got.append(threading.current_thread())
+
+        receiver, together = PageStreamReceiver(HOST, take_in, lambda _: None), threading.Barrier(9)
         receiver.connect(sender.port, KEY, PATIENT, more, cores=9)
         accepted.result()
         assert receiver.notes == ["no pages come from 127.0.0.4: Connection refused"]
         assert sorted(lane.address for lane in sender._lanes) == sorted(3 * [HOST, *hosts])
         sender.send([pack(b"x")] * 9 * WINDOW)
     assert len(got) == 9 * WINDOW
+
+
+def test_all_ranks_are_read_and_written_at_the_same_time(sender):
+    memory = np.ones(2 * BATCH_BYTES, np.uint8)
+    start, size = memory.ctypes.data, pages_in_batch(BATCH_BYTES) * PAGE_SIZE * 2
+    reading, writing, written = threading.Barrier(MIN_LANES), threading.Barrier(MIN_LANES), []
+
+    class Rank(ProcessSink):
+        def write(self, pieces):
+            written.append(self)
+            writing.wait(30)
+
+    def take_in(batch):
+        pages = BatchDecoder().unpack(batch)
+        staging.write(pages.ns_pid, pages.pieces)
+
+    mapping = Vma(start, start + size, mmap.PROT_WRITE, mmap.MAP_PRIVATE, VMA_ANON_PRIVATE, 0)
+    with ExitStack() as opened:
+        ranks = {n: opened.enter_context(closing(Rank(os.getpid(), [mapping]))) for n in range(MIN_LANES)}
+        staging = opened.enter_context(closing(PageStaging([], SimpleNamespace(version=(4, 1)))))
+        staging.attach_processes(ranks)
+        join(sender, take_in)
+        sets = [PageSet(os.getpid(), n, np.arange(start, start + size, PAGE_SIZE, np.uint64)) for n in ranks]
+        sender.send(interleaved(sets, lambda *_: reading.wait(30), BATCH_BYTES))
+    assert set(written[:MIN_LANES]) == set(written[MIN_LANES:]) == set(ranks.values())
 
 
 def test_a_full_window_waits_for_the_destination_and_no_sooner(sender):

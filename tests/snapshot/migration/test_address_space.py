@@ -11,10 +11,11 @@ from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.memory.families import UInt64Array
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.migration.address_space import PageSet
-from cw_snapshot.snapshot.migration.batches import MAX_PAGES, BatchDecoder, PageBatch
+from cw_snapshot.snapshot.migration.batches import BatchDecoder, PageBatch, pages_in_batch
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES
 
 BUFFER = memoryview(bytearray(BATCH_BYTES))
+MAX_PAGES = pages_in_batch(len(BUFFER))
 
 
 @pytest.mark.parametrize("exclusive", [False, True])
