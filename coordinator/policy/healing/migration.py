@@ -137,8 +137,6 @@ class AutoMigration:
         blocker: Blocker | None
         if isinstance(sources, Blocker):
             blocker = sources
-        elif namespace_of(job.owner):
-            blocker = await self._migrate_pods(job, sources, rules)
         elif job.in_containers:
             blocker = await self._migrate_containers(job, sources, rules)
         else:
@@ -158,31 +156,25 @@ class AutoMigration:
         if blocker:
             supervisor.alert(_REASON, "not migrated", blocker, evidence)
 
-    async def _migrate_pods(
-        self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
-    ) -> Blocker | None:
-        """Migrate to wherever Kubernetes places the new pods. Pods can't be stopped and restored instead."""
-        supervisor = self._supervisor
-        if supervisor.rules.gpu and not rules.live_gpu:
-            fix = "set `migrate.live_gpu`, or use `triggers: [on_drain]` with `after_notice: stop`"
-            return Blocker("pod-gpus", f"pods with GPUs can only migrate live. Fix: {fix}")
-        if not (supervisor.open and supervisor.whole):
-            return None
-        with supervisor.reserve(()):
-            return await self._migrate(job, dict.fromkeys(sources, _NEW_POD), rules)
-
     async def _migrate_containers(
         self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
     ) -> Blocker | None:
-        """Migrate into waiting standbys. Containers can't be stopped and restored instead."""
-        supervisor = self._supervisor
+        """Migrate into waiting standbys, or to wherever Kubernetes places the new pods. Containers can't be
+        stopped and restored instead.
+        """
+        supervisor, in_pods = self._supervisor, bool(namespace_of(job.owner))
         if supervisor.rules.gpu and not rules.live_gpu:
-            fix = "set `migrate.live_gpu`, or have the scheduler restart the job"
-            return Blocker("container-gpus", f"containers with GPUs can only migrate live. Fix: {fix}")
+            kind, other = "container", "have the scheduler restart the job"
+            if in_pods:
+                kind, other = "pod", "use `triggers: [on_drain]` with `after_notice: stop`"
+            what = f"{kind}s with GPUs can only migrate live"
+            return Blocker(f"{kind}-gpus", f"{what}. Fix: set `migrate.live_gpu`, or {other}")
         if rules.live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and it has no snapshot yet"
             return Blocker("no-snapshot", f"{what}. Fix: `cw-snapshot take {job.id} --gpu`")
-        pairs, blocker = await supervisor.choose_standbys(job, sources)
+        pairs, blocker = dict.fromkeys(sources, _NEW_POD), None
+        if not in_pods:
+            pairs, blocker = await supervisor.choose_standbys(job, sources)
         if not (supervisor.open and supervisor.whole) or supervisor.checker.find_job(job.id) != job:
             return None
         if not pairs:

@@ -67,9 +67,17 @@ def test_another_standby_is_tried_after_a_failure(tmp_path: Path) -> None:
     assert [words[5] for _, words in ward.commands] == ["c", "d"]
 
 
-@pytest.mark.parametrize(("live", "code"), [("false", "container-gpus"), ("true", "no-snapshot")])
-def test_gpus_migrate_only_live_and_with_a_snapshot(tmp_path: Path, live: str, code: str) -> None:
-    ward = containers(tmp_path, f"gpu: true, migrate: {{on: [nic], live_gpu: {live}}}")
+@pytest.mark.parametrize(
+    ("owner", "live", "code"),
+    [
+        (OWNER, "false", "container-gpus"),
+        (OWNER, "true", "no-snapshot"),
+        ("kubernetes:nlp", "false", "pod-gpus"),
+        ("kubernetes:nlp", "true", "no-snapshot"),
+    ],
+)
+def test_gpus_migrate_only_live_and_with_a_snapshot(tmp_path: Path, owner: str, live: str, code: str) -> None:
+    ward = ward_in(tmp_path, f"gpu: true, migrate: {{on: [nic], live_gpu: {live}}}", owner=owner)
     ward.has_snapshot = lambda _: False  # type: ignore[attr-defined]
     ward.sick, ward.standbys = {"a"}, [standby("c", SPARE)]
     ward.wait()
