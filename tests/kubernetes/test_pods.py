@@ -151,7 +151,10 @@ def test_a_killed_pod_goes_on_from_a_scheduled_snapshot(cluster: Kubernetes, ten
     assert team.finish() == ["done"]
     # The job appends, so the steps after the snapshot are there twice.
     assert set(losses(team.data)["losses.0"]) == set(undisturbed(1)["losses.0"])
-    assert "repository: pruned" in cluster.kubectl(*log)
+    # The hourly prune may have been that of an agent's earlier pod, whose log is gone.
+    audits = cluster.folder.glob("*/var/lib/cw-snapshot/audit.jsonl")
+    entries = [json.loads(line) for audit in audits for line in audit.read_text().splitlines()]
+    assert ("prune", "ok") in {(entry["action"], entry.get("outcome")) for entry in entries}
 
 
 def test_a_job_survives_a_runner_killed_in_the_pause(cluster: Kubernetes, tenant: NewTenant) -> None:
