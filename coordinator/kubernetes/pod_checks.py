@@ -7,7 +7,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
 from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX, job_of
-from cw_snapshot.coordinator.kubernetes.pods import CORDON, PodInfo, true_conditions
+from cw_snapshot.coordinator.kubernetes.pods import PodInfo, true_conditions
 from cw_snapshot.snapshot.findings import Finding, refusal
 
 _RIGHTS = (
@@ -65,9 +65,10 @@ def _of_state(pod: Any) -> Iterator[Finding]:
     elif "Ready" not in true_conditions(pod):
         what = "after a failed migration, the Job would delete a pod that is not ready"
         yield refusal("pod-not-ready", what, "", "wait until it is ready, or remove its readinessProbe")
-    if CORDON in info.tolerated:
-        what, fix = "the new pod could be placed on the same node", "remove that toleration"
-        yield refusal("pod-tolerates-cordon", what, f"it tolerates {CORDON}", fix)
+    tolerations = pod["spec"].get("tolerations", ())
+    if any(not one.get("key") and one.get("effect", "") in ("", "NoSchedule") for one in tolerations):
+        what, fix = "the new pod could be placed on the same node", "remove that toleration, or give it a key"
+        yield refusal("pod-tolerates-cordon", what, "it tolerates every taint", fix)
 
 
 def _of_volumes(api: KubernetesApi, pod: Any) -> Iterator[Finding]:

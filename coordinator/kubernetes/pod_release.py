@@ -1,4 +1,4 @@
-"""Has a Job make a second pod of one index, by cordoning the first pod's node and taking that pod out of the
+"""Has a Job make a second pod of one index, by tainting the first pod's node and taking that pod out of the
 Job; and undoes both. See docs/internals/pods.md.
 
 Each change is one request, which also marks its object with the job's id. So whoever is killed, the marks
@@ -7,18 +7,27 @@ tell what is left to do.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from contextlib import suppress
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.kubernetes.pods import MIGRATING, pod_path, true_conditions
 
 CONTROLLER = "batch.kubernetes.io/controller-uid"
 """The label by which a Job selects its pods."""
 INDEX = "batch.kubernetes.io/job-completion-index"
 _CORDONED_BECAUSE = "cw-snapshot/cordoned-because"
+_TAINT = "status-taint.cluster-autoscaler.kubernetes.io/cw-snapshot"
+"""How the key of our taints begins. With another prefix, the cluster autoscaler could expect new nodes to
+have the taint too, and add none ("Status taints" in its FAQ).
+"""
+_DIGITS = 16
+"""How much of the hash of a job's id is in the key of its taint. The id itself may not fit there."""
+_TRIES = 10
 
 
 def _job_reference(pod: Any) -> Any:
@@ -122,25 +131,53 @@ class ReleasedPod:
         self.api.change("PATCH", pod_path(self.namespace, self.name), {"metadata": metadata | same})
 
 
-def cordon(api: KubernetesApi, node: str, job: str) -> None:
-    """Cordon a node for the duration of a job's migration, unless it is cordoned already."""
-    path = f"/api/v1/nodes/{node}"
-    if not api.get(path, lambda found: found["spec"].get("unschedulable"), cached=False):
-        api.change("PATCH", path, {"metadata": _mark(job), "spec": {"unschedulable": True}})
-
-
-def cordon_for_good(api: KubernetesApi, node: str, reason: str) -> None:
+def cordon(api: KubernetesApi, node: str, reason: str) -> None:
     """Cordon a node until somebody runs `kubectl uncordon`."""
-    metadata = _mark(None)
-    metadata["annotations"][_CORDONED_BECAUSE] = reason
-    api.change("PATCH", f"/api/v1/nodes/{node}", {"metadata": metadata, "spec": {"unschedulable": True}})
+    patch = {"metadata": {"annotations": {_CORDONED_BECAUSE: reason}}, "spec": {"unschedulable": True}}
+    api.change("PATCH", f"/api/v1/nodes/{node}", patch)
 
 
-def cordoned_nodes(api: KubernetesApi, *, cached: bool = False) -> dict[str, str]:
-    """Return the id of the job for which each node has been cordoned by :func:`cordon`."""
-    marked = (node["metadata"] for node in _items(api, "/api/v1/nodes", MIGRATING, cached=cached))
-    return {node["name"]: node.get("annotations", {}).get(MIGRATING, "") for node in marked}
+def taint(api: KubernetesApi, node: str, job: str) -> None:
+    """Keep new pods off a node for the duration of a job's migration.
+
+    A cordon would not do: `kubectl cordon` leaves no trace on a cordoned node, so we would lift an operator's
+    with ours. For the same reason each job has a taint of its own.
+    """
+    _set_taint(api, node, job, wanted=True)
 
 
-def uncordon(api: KubernetesApi, node: str) -> None:
-    api.change("PATCH", f"/api/v1/nodes/{node}", {"metadata": _mark(None), "spec": {"unschedulable": None}})
+def untaint(api: KubernetesApi, node: str, job: str) -> None:
+    _set_taint(api, node, job, wanted=False)
+
+
+def tainted_nodes(api: KubernetesApi, *, cached: bool = False) -> list[tuple[str, str]]:
+    """Return the node and the job of each call of :func:`taint` that has not been undone."""
+    nodes = _items(api, "/api/v1/nodes", MIGRATING, cached=cached)
+    return [(node["metadata"]["name"], job) for node in nodes for job in _tainted_for(node)]
+
+
+def _tainted_for(node: Any) -> set[str]:
+    notes = node["metadata"].get("annotations", {})
+    return {job for key, job in notes.items() if key.startswith(f"{MIGRATING}-")}
+
+
+def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None:
+    """A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict."""
+    path, digest = f"/api/v1/nodes/{name}", hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
+    ours = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
+    for _ in range(_TRIES):
+        if (node := api.get(path, dict, cached=False)) is None:
+            return
+        others = [one for one in node["spec"].get("taints", ()) if one["key"] != ours["key"]]
+        metadata = {
+            "resourceVersion": node["metadata"]["resourceVersion"],
+            "labels": {MIGRATING: "true" if wanted or _tainted_for(node) - {job} else None},
+            "annotations": {f"{MIGRATING}-{digest}": job if wanted else None},
+        }
+        patch = {"metadata": metadata, "spec": {"taints": [*others, ours] if wanted else others}}
+        status, answer = api.call("PATCH", path, patch, api.limit)
+        if status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
+            return
+        if status != HTTPStatus.CONFLICT:
+            break
+    raise KubernetesApiError(host=api.host, path=path, why=f"{status} {answer.get('message')}")

@@ -12,7 +12,9 @@ POD_LABEL = "kubernetes.pod"
 first pod.
 """
 MIGRATING = "cw-snapshot/migrating"
-"""The key of the label and the annotation of a pod or node that a migration has changed for its duration."""
+"""The key of the label of a pod or node that a migration has changed for its duration, and how the keys of
+its annotations begin.
+"""
 CORDON = "node.kubernetes.io/unschedulable"
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 """The taint by which an operator or a fencing controller says that a node is powered off ("Non-graceful node

@@ -19,7 +19,14 @@ from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
 from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.kubernetes.pod_checks import missing_rights, pod_refusals
 from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod
-from cw_snapshot.coordinator.kubernetes.pods import POD_LABEL, has_ended, namespace_of, pod_path, why_waiting
+from cw_snapshot.coordinator.kubernetes.pods import (
+    MIGRATING,
+    POD_LABEL,
+    has_ended,
+    namespace_of,
+    pod_path,
+    why_waiting,
+)
 from cw_snapshot.coordinator.migration.migrate import migrate
 from cw_snapshot.coordinator.migration.plan import MigrationReport, MigrationRequest
 from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
@@ -30,6 +37,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import ignore_signals, interruptible
@@ -111,7 +119,7 @@ class _PodMigration:
         pods = self._checked_pods()
         try:
             for node in self._request.sources:
-                pod_release.cordon(self._api, node, job.id)
+                pod_release.taint(self._api, node, job.id)
             released = [ReleasedPod.release(self._api, pod, job.id, tree) for tree, pod in pods.items()]
             progress.phase("waiting for the new pods")
             report, new = self._migrate(released, progress)
@@ -181,7 +189,7 @@ class _PodMigration:
                 site = ClusterExecutor(self._site.store, settings, nodes, cluster)
                 try:
                     return migrate(self._request, site, progress), found
-                except BusyError:  # the cordon may have triggered a take
+                except BusyError:  # a cordon may have triggered a take too
                     if time.monotonic() - begun > settings.spare_timeout.total_seconds():
                         raise
             elif time.monotonic() - begun > (seconds := settings.spare_timeout.total_seconds()):
@@ -218,11 +226,11 @@ class _PodMigration:
         """Put the pods and nodes in order, whatever the outcome. Return a note if something is left."""
         try:
             for node in self._request.sources if drain else ():
-                pod_release.cordon_for_good(self._api, node, str(drain))
+                pod_release.cordon(self._api, node, str(drain))
             settle_pods(self._api, self._jobs, self._job.id, self._site.cluster)
         except CwError as error:
             fix = "the policy runner, or the job's next migration, will see to it"
-            return [f"a pod may still be outside its Job, or a node cordoned; {fix}. {error.message}"]
+            return [f"a pod may still be outside its Job, or a node tainted; {fix}. {error.message}"]
         return []
 
 
@@ -230,19 +238,26 @@ def _place(pod: Any) -> str:
     return f"{pod['metadata']['name']} on {pod['spec']['nodeName']}"
 
 
+def _namespace_of_job(jobs: ClusterJobStore, job_id: str) -> str:
+    """Return the namespace of a job, by the store itself; "" if there is no such job in pods."""
+    try:
+        jobs.require_store(job_id)
+    except InvalidNameError:
+        return ""
+    return namespace_of(job.owner) if (job := jobs.find(job_id)) else ""
+
+
 def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster: Cluster) -> dict[str, bool]:
-    """Finish or undo what a migration of a job has changed in Kubernetes: lift its cordons, delete the pods
+    """Finish or undo what a migration of a job has changed in Kubernetes: remove its taints, delete the pods
     whose trees have left, and return the others to their Job. The caller holds the job's restart lock.
 
     :return: by the name of each such pod, whether its tree has left.
     :raises MigrationUndecidedError: nobody knows yet where the trees are. The pods stay as they are.
     """
-    for node, owner in pod_release.cordoned_nodes(api).items():
+    for node, owner in pod_release.tainted_nodes(api):
         if owner == job_id:
-            pod_release.uncordon(api, node)
-    jobs.require_store(job_id)
-    namespace = namespace_of(known.owner) if (known := jobs.find(job_id)) else ""
-    pods = [pod for pod in ReleasedPod.find(api, namespace) if pod.job == job_id]
+            pod_release.untaint(api, node, job_id)
+    pods = [pod for pod in ReleasedPod.find(api, _namespace_of_job(jobs, job_id)) if pod.job == job_id]
     unsure: Sequence[str] = ()
     if pods and jobs.open_migration(job_id):
         with jobs.lock(job_id):
@@ -259,17 +274,30 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
     return outcomes
 
 
-def settle_abandoned(settings: Settings, job_ids: Iterable[str], log: Callable[[str], None]) -> None:
-    """Call :func:`settle_pods` for each of these jobs whose `migrate` command has died."""
-    api, jobs = kubernetes_api(settings), ClusterJobStore.of(settings)
-    assert api is not None and settings.cluster is not None
-    for job_id in job_ids:
+def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str], None]) -> None:
+    """Call :func:`settle_pods` for each job that has marks, and whose `migrate` command has died.
+
+    A pod's owner can forge its mark. So one that names no job of the pod's own namespace is only removed, and
+    makes us lock nothing.
+    """
+    jobs, marked = ClusterJobStore.of(settings), {job for _, job in pod_release.tainted_nodes(api)}
+    assert settings.cluster is not None
+    for found in ReleasedPod.find(api):
+        try:
+            if _namespace_of_job(jobs, found.job) == found.namespace:
+                marked.add(found.job)
+            else:
+                found.put_back()
+                log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} named no job there; removed")
+        except CwError as error:
+            log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} is not settled: {error.message}")
+    for job_id in sorted(marked):
         try:
             if jobs.is_changing(job_id):
                 continue
             with jobs.restart_lock(job_id):
                 outcomes = settle_pods(api, jobs, job_id, Cluster.load(settings.cluster))
-                namespace = namespace_of(job.owner) if (job := jobs.find(job_id)) else ""
+                namespace = _namespace_of_job(jobs, job_id)
         except BusyError:
             continue
         except CwError as error:

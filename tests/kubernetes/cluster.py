@@ -85,10 +85,26 @@ class Kubernetes:
     def pods(self, namespace: str) -> list[Any]:
         return list(json.loads(self.kubectl("get", "pods", "-n", namespace, "-o", "json"))["items"])
 
+    def _on_switch(self, command: str) -> bytes:
+        """Run a command in the network that has a port named after each node."""
+        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
+        return subprocess.check_output([*enter, *command.split()], env=self.environment)
+
     def link(self, node: str, state: str) -> None:
         """Set a node's only link `up` or `down`."""
-        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
-        subprocess.run([*enter, "ip", "link", "set", node, state], env=self.environment, check=True)
+        self._on_switch(f"ip link set {node} {state}")
+
+    def sent_by(self, node: str) -> int:
+        """How many bytes a node has sent."""
+        return int(json.loads(self._on_switch(f"ip -j -s link show {node}"))[0]["stats64"]["rx"]["bytes"])
+
+    @contextmanager
+    def slow_link_to(self, node: str, rate: str) -> Iterator[None]:
+        self._on_switch(f"tc qdisc add dev {node} root tbf rate {rate} burst 128k latency 100ms")
+        try:
+            yield
+        finally:
+            self._on_switch(f"tc qdisc delete dev {node} root")
 
     @contextmanager
     def powered_off(self, node: str) -> Iterator[None]:

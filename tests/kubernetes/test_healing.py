@@ -47,9 +47,14 @@ def healing(cluster: Kubernetes) -> Iterator[None]:
 class Training:
     """An example's Job of two pods, once it makes steps."""
 
-    def __init__(self, team: Tenant, example: str) -> None:
+    def __init__(self, team: Tenant, example: str, ballast: int = 0) -> None:
+        """:param ballast: how many bytes of memory that can't be compressed each rank has in addition."""
         self.team, self.cluster, job = team, team.cluster, team.example(example)
-        job["spec"]["template"]["spec"]["affinity"] = APART
+        spec = job["spec"]["template"]["spec"]
+        spec["affinity"], words = APART, spec["containers"][0]["args"]
+        if ballast:
+            holder = f"import os, signal; held = os.urandom({ballast}); signal.pause()"
+            words[-1] = f"python3 -c '{holder}' &\n{words[-1].rstrip()} && kill $!"
         self.cluster.apply(job)
         self.id, self.first = f"{team.name}.{name_of(job)}", team.training(2)
         self.pids = [self.cluster.pids(pod, "train") for pod in self.first]
@@ -93,6 +98,7 @@ class Training:
 
         until("the Job has one pod for each rank", are_owned)
         assert not self.cluster.kubectl("get", "nodes", "-l", MIGRATING, "-o", "name")
+        assert "cw-snapshot" not in self.cluster.kubectl("get", "nodes", "-o", "jsonpath={..taints}")
         return self.team.training(2)
 
     def assert_untouched(self, *ranks: int) -> None:
@@ -184,7 +190,7 @@ def test_a_pod_returns_to_its_job_whoever_gives_up(cluster: Kubernetes, tenant: 
 
     job.migrate(0)
     job.pending()
-    assert cordoned(cluster) == sorted([job.free, job.nodes[0]])
+    assert "cw-snapshot" in cluster.kubectl("get", "node", job.nodes[0], "-o", "jsonpath={.spec.taints}")
     os.kill(job.command_pid(), signal.SIGKILL)
     cluster.kubectl("uncordon", job.free)  # the new pod may start, and must give way
     assert (
@@ -206,6 +212,7 @@ def test_the_runner_deletes_the_old_pod_if_the_command_could_not(
     cluster.kubectl("cordon", job.free)
     command = job.migrate(0)
     job.pending()
+    cluster.kubectl("cordon", job.nodes[0])
     cluster.kubectl("apply", "-f", "-", given=RIGHTS.read_text().replace("patch, delete", "patch"))
     try:
         cluster.kubectl("uncordon", job.free)
@@ -216,7 +223,7 @@ def test_the_runner_deletes_the_old_pod_if_the_command_could_not(
     finally:
         cluster.kubectl("apply", "-f", RIGHTS)
     job.assert_untouched(1)
-    assert cordoned(cluster) == []
+    assert cordoned(cluster) == [job.nodes[0]], "an operator's cordon outlasts the migration"
     job.finish_without_a_failure()
 
 
@@ -231,6 +238,33 @@ def test_an_eviction_ends_the_migration_and_saves_the_job(cluster: Kubernetes, t
     cluster.kubectl("uncordon", job.free)
     until("both ranks are restored", lambda: len(job.events("Restored")) == 2)
     job.finish_without_a_failure()
+
+
+def test_an_eviction_while_pages_flow_saves_the_job(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team, ballast = tenant("overtaken"), 96 << 20
+    job = Training(team, "healing-job.yaml", ballast)
+    before = cluster.sent_by(job.nodes[1])
+    with cluster.slow_link_to(job.free, "8mbit"):
+        command = job.migrate(1, "--max-pause", "10m")
+        # That is more than the measurement of the link sends.
+        until("pages flow", lambda: command.done() or cluster.sent_by(job.nodes[1]) > before + ballast // 6)
+        assert not command.done(), command.result().stderr
+        team.kubectl("delete", "pod", name_of(job.first[1]), "--wait=false")
+        assert (done := command.result()).returncode == 4, done.stderr
+    assert cluster.sent_by(job.nodes[1]) < before + ballast
+    until("both ranks are restored", lambda: len(job.events("Restored")) == 2)
+    job.finish_without_a_failure()
+
+
+def test_a_pod_says_why_its_policy_cannot_heal_it(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("healing")
+    job = Training(team, "healing-job.yaml")
+    tolerant = json.dumps([{"op": "add", "path": "/spec/tolerations/-", "value": {"operator": "Exists"}}])
+    team.kubectl("patch", "pod", name_of(job.first[1]), "--type=json", "-p", tolerant)
+    cluster.kubectl("cordon", job.nodes[1])
+    selector = f"--field-selector=reason=CannotHeal,involvedObject.name={name_of(job.first[0])}"
+    until("an Event says why", lambda: "it tolerates every taint" in team.kubectl("get", "events", selector))
+    job.assert_untouched(0, 1)
 
 
 def test_the_survivor_of_a_dead_node_is_rolled_back_in_its_pod(

@@ -11,7 +11,7 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster_store.opening import kubernetes_api
 from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event
-from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod, cordoned_nodes
+from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod, tainted_nodes
 from cw_snapshot.coordinator.kubernetes.pods import POD_LABEL
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
@@ -63,13 +63,11 @@ class PodHealing:
     def _settle_abandoned(self) -> None:
         if (api := kubernetes_api(self._settings)) is None:
             return
-        jobs = {pod.job for pod in ReleasedPod.find(api, cached=True)}
-        jobs |= set(cordoned_nodes(api, cached=True).values())
         lines: list[str] = []
-        if jobs:
+        if ReleasedPod.find(api, cached=True) or tainted_nodes(api, cached=True):
             from cw_snapshot.coordinator.recovery.pod_migration import settle_abandoned  # it imports gRPC
 
-            settle_abandoned(self._settings, sorted(jobs), lines.append)
+            settle_abandoned(self._settings, api, lines.append)
         for line in sorted(set(lines) - self._logged):
             self._log(line)
         self._logged = set(lines)

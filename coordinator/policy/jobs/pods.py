@@ -8,14 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pods import (
-    CORDON,
-    MIGRATING,
-    POD_LABEL,
-    PodInfo,
-    drain_taints,
-    pod_path,
-)
+from cw_snapshot.coordinator.kubernetes.pods import CORDON, POD_LABEL, PodInfo, drain_taints, pod_path
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.errors import CwError
 
@@ -69,7 +62,6 @@ class PodTracker:
             "/api/v1/nodes",
             lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
             fieldSelector="spec.unschedulable=true",
-            labelSelector=f"!{MIGRATING}",  # such a cordon asks no other job to leave
         )
         self._cordoned = cordoned or set()
         if failed:

@@ -10,6 +10,7 @@ import pytest
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
 from cw_snapshot.coordinator.kubernetes.pod_checks import pod_refusals
 from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
+from cw_snapshot.coordinator.kubernetes.pods import CORDON
 
 
 @pytest.mark.parametrize(
@@ -24,6 +25,9 @@ from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
         (lambda pod, job, claim: pod["metadata"]["ownerReferences"][0].update(kind="Set"), "pod-owner"),
         (lambda pod, job, claim: pod["metadata"].update(deletionTimestamp="now"), "pod-deleted"),
         (lambda pod, job, claim: pod["status"].clear(), "pod-not-ready"),
+        (lambda pod, job, claim: pod["spec"].update(tolerations=[{"key": CORDON}]), None),
+        (lambda pod, job, claim: pod["spec"].update(tolerations=[{"effect": "NoExecute"}]), None),
+        (lambda pod, job, claim: pod["spec"].update(tolerations=[{}]), "pod-tolerates-cordon"),
     ],
 )
 def test_refusals(
