@@ -99,7 +99,8 @@ def store(tmp_path, monkeypatch):
     made.answers.set()
 
 
-def test_no_call_begins_in_the_pause(store, state):
+def test_no_call_begins_in_the_pause(store, state, monkeypatch):
+    monkeypatch.setattr(publisher, "_QUIET_SECONDS", 3600)
     looks, phase = [], "preflight"
 
     def look():
@@ -112,6 +113,16 @@ def test_no_call_begins_in_the_pause(store, state):
             eventually(phase, lambda phase=phase: sum(seen == phase for seen, _ in looks) > 6, 30)
     assert len({reads for seen, reads in looks if seen in ("stop", "shadow", "go")}) == 1
     assert len({reads for seen, reads in looks if seen == "pages"}) > 1
+
+
+def test_a_long_pause_hears_an_abort(store, state, monkeypatch):
+    monkeypatch.setattr(publisher, "_QUIET_SECONDS", 0.05)
+    monkeypatch.setattr(publisher._Publisher, "_signal", lambda _, number: sent.append(number))
+    settings, sent = Settings(state_dir=state, max_pause=timedelta(hours=1)), []
+    with operation(settings, "migrate", "j", {}) as op:
+        SharedOperations(store).request_abort(op.id)
+        with publisher.published(settings, op.id, lambda: "rebuild"):
+            assert eventually("it is told", lambda: sent, 30) == [signal.SIGTERM]
 
 
 def test_a_store_that_hangs_does_not_hold_up_a_take(store, state, monkeypatch):

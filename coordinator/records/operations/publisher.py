@@ -31,6 +31,8 @@ POLL_SECONDS = 2.0
 """How often an operation's command looks for a request to abort it, and publishes a new phase."""
 _PROGRESS_SECONDS = 10.0
 """How often it publishes its bytes if nothing else has changed. etcd keeps each write until it compacts."""
+_QUIET_SECONDS = 5.0
+"""For how long it leaves the store alone in each phase of a pause, so that a short pause gets no longer."""
 _PATIENCE_SECONDS = 2.0
 """A command that has ended waits for the store only until a call has been unanswered for so long."""
 _UNPUBLISHED = "operations-unpublished"
@@ -42,7 +44,7 @@ def published(settings: Settings, operation: str, phase: Callable[[], str]) -> I
     """Keep the cluster's store, if there is one, informed of an operation whose record is written within the
     block. A request to abort it becomes SIGTERM.
 
-    :param phase: returns its present phase. No call begins while a take or migration has the job paused.
+    :param phase: returns its present phase. No call begins early in a phase that has the job paused.
     """
     publisher = None
     with suppress(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
@@ -75,7 +77,7 @@ class _Publisher:
     def __init__(
         self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
     ) -> None:
-        state_dir, self._pause_limit = settings.state_dir, settings.pause_limit.total_seconds()
+        state_dir, self._quiet = settings.state_dir, min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
         self._shared, self._state_dir, self._id, self._phase = shared, state_dir, operation, phase
         self._folder = operations_dir(state_dir) / operation
         self._pauses = read_record(self._folder).get("kind") in ("take", "migrate")
@@ -103,14 +105,14 @@ class _Publisher:
         since = self._unanswered_since or time.monotonic()
         self._thread.join(max(0.0, since + _PATIENCE_SECONDS - time.monotonic()))
 
-    def _job_is_paused(self) -> bool:
-        """Return whether the job may be paused. A phase that outlasts the limit of the whole pause does not
-        count: such an operation may hang, and must hear an abort.
+    def _in_short_pause(self) -> bool:
+        """Return whether the job may be paused, in a phase that has just begun. A longer one must hear an
+        abort: the pages of containers and GPUs travel in the pause, which can outlast a pod's grace period.
         """
         phase, now = self._phase(), time.monotonic()
         if phase != self._seen[0]:
             self._seen = phase, now
-        return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._pause_limit
+        return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet
 
     @contextmanager
     def _asking(self) -> Iterator[None]:
@@ -124,7 +126,7 @@ class _Publisher:
             while not self._ended.is_set():
                 with suppress(Exception):
                     for step in (self._keep_hold, self._publish, self._obey):
-                        if not (self._ended.is_set() or self._job_is_paused()):
+                        if not (self._ended.is_set() or self._in_short_pause()):
                             step()
                 self._ended.wait(POLL_SECONDS)
             self._shared.save(last := shorten(summary(self._folder)))
