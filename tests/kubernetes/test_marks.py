@@ -13,7 +13,6 @@ import pytest
 
 from cw_snapshot.coordinator.kubernetes import pod_release
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pod_checks import missing_rights
 from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod
 from cw_snapshot.coordinator.kubernetes.pods import MIGRATING, pod_path, taints_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -28,7 +27,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module", autouse=True)
 def rights(server: ApiServer) -> None:
     server.apply((DEPLOY / "healing/rbac.yaml").read_text())
-    until("the role applies", lambda: not missing_rights(server.agent, "default"))
+    limit = server.agent.limit
+    until("the role applies", lambda: server.agent.call("GET", "/api/v1/pods", None, limit)[0] == 200)
 
 
 @pytest.fixture
