@@ -165,7 +165,9 @@ class MigrationSource:
     def preflight(self, job: TreeSize) -> list[Finding]:
         """Inspect the tree and return the findings about it. Nothing is changed."""
         what = "the job uses GPUs, and migrates live only when asked to"
-        fix = "add --gpu; or --or-restart --gpu, to go by way of a snapshot"
+        fix = "add --gpu"
+        if self._first.container is None:  # --or-restart can't restart containers
+            fix += "; or --or-restart --gpu, to go by way of a snapshot"
         found = (self._first if self._pre_copies else self._last).preflight(job)
         if self._pre_copies:
             found += ShadowBudget(self._first.tree, job, 0).migration_findings()
