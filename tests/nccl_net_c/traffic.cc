@@ -450,6 +450,17 @@ Board* shared_board() {
   return static_cast<Board*>(mapped);
 }
 
+// criu can't dump a process that has a descriptor of an RDMA device, or of its events.
+void check_devices_closed() {
+  for (int fd = 0; fd < 1024; ++fd) {
+    char target[256] = {};
+    const std::string link = "/proc/self/fd/" + std::to_string(fd);
+    if (readlink(link.c_str(), target, sizeof target - 1) < 0) continue;
+    if (std::strstr(target, "/dev/infiniband/") || std::strstr(target, "[infinibandevent]"))
+      fail(std::string(target) + " is open after finalize");
+  }
+}
+
 void print_reports(const std::vector<Report>& reports) {
   long messages = 0;
   double bytes = 0, seconds = 0;
@@ -510,6 +521,7 @@ int main(int count, char** words) {
   for (void* receiver : receivers)
     if (receiver) must(net->closeRecv(receiver), "closeRecv");
   must(net->finalize(context), "finalize");
+  check_devices_closed();
   dlclose(library);
   print_reports(reports);
 }
