@@ -66,8 +66,11 @@ def check(options: argparse.Namespace, folder: Path) -> bool:
     finally:
         jobs.stop()
         verdicts.write()
-    rows = [(s.name, s.verdict, f"{s.seconds:g}", " ".join(s.why.split())[:200]) for s in verdicts.steps]
-    print_table(("STEP", "VERDICT", "SECONDS", "WHY"), rows)
+    rows = [
+        (s.name, s.verdict, f"{s.seconds:g}", " ".join(s.why.split())[:200] or s.facts.get("result", ""))
+        for s in verdicts.steps
+    ]
+    print_table(("STEP", "VERDICT", "SECONDS", "NOTE"), rows)
     print(f"\nVerdicts and logs are in {options.archive}. Please send it to us, whatever it says.")
     return complete and all(step.verdict in ("ok", "skipped") for step in verdicts.steps)
 

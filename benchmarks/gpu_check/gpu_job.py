@@ -2,6 +2,7 @@
 
     gpu_job.py --mib N [--nccl LIBRARY] [--spread]    prints `RANK STEP right` after each step, or fails
     gpu_job.py --mib N --workers N                    the same with forked workers that read pinned memory
+    gpu_job.py --mib N --nccl LIBRARY --spread --rate sums of N MiB; rank 0 also prints how fast they are
     gpu_job.py --mib N --copies                       prints the GB/s of plain copies, as JSON
 
 Signatures and constants are those of cuda.h and nccl.h.
@@ -27,6 +28,7 @@ SWEEP = 16
 """All memory is compared once in so many steps."""
 NAP_SECONDS = 0.02
 NUMBERS = 1 << 14
+TIMED_SUMS = 4
 NCCL_INT64, NCCL_SUM = 4, 0
 RANK, WORLD = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
@@ -87,10 +89,10 @@ def copies(gpu: Gpu, size: int) -> dict[str, float]:
 
 
 class Communicator:
-    def __init__(self, gpu: Gpu, library: str) -> None:
+    def __init__(self, gpu: Gpu, library: str, count: int = NUMBERS) -> None:
         ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
         self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
-        self._gpu, self._numbers, self._handle = gpu, gpu.allocate(8 * NUMBERS), c_void_p()
+        self._gpu, self._count, self._numbers, self._handle = gpu, count, gpu.allocate(8 * count), c_void_p()
         call(self._nccl, "ncclCommInitRank", byref(self._handle), WORLD, self._shared_id(), RANK)
 
     def _shared_id(self) -> UniqueId:
@@ -109,11 +111,34 @@ class Communicator:
 
     def add_up(self, step: int) -> None:
         """The sum is wrong if a rank is at another step."""
-        numbers, count = self._numbers, c_size_t(NUMBERS)
-        self._gpu.write(numbers, bytes(array("q", [step * (RANK + 1)])) * NUMBERS)
-        call(self._nccl, "ncclAllReduce", numbers, numbers, count, NCCL_INT64, NCCL_SUM, self._handle, None)
-        total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * NUMBERS
-        expect(self._gpu.holds(numbers, total), f"wrong sum at step {step}")
+        self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])) * self._count)
+        self._sum(self._count)
+        total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
+        expect(self._gpu.holds(self._numbers, total), f"wrong sum at step {step}")
+
+    def _sum(self, count: int) -> None:
+        at = self._numbers
+        call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, None)
+
+    def seconds(self, count: int) -> float:
+        """Of one sum of so many numbers. A short one before lets the ranks begin together."""
+        self._sum(1)
+        call(self._gpu.driver, "cuCtxSynchronize")
+        begun = time.perf_counter()
+        for _ in range(TIMED_SUMS):
+            self._sum(count)
+        call(self._gpu.driver, "cuCtxSynchronize")
+        return (time.perf_counter() - begun) / TIMED_SUMS
+
+
+def rates(gpu: Gpu, size: int, library: str) -> None:
+    """The bus bandwidth, as nccl-tests defines it for an all-reduce, and the time of the smallest sum."""
+    peers = Communicator(gpu, library, size // 8)
+    for step in itertools.count(1):
+        peers.add_up(step)
+        bus, small = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8), peers.seconds(1)
+        rate = "" if RANK else f"rate: {bus / 1e9:.4g} GB/s, {small * 1e6:.1f} us\n"
+        os.write(1, f"{rate}{RANK} {step} right\n".encode())
 
 
 class Workers:
@@ -172,6 +197,7 @@ def main() -> None:
     parser.add_argument("--spread", action="store_true", help="each rank has its own GPU")
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--copies", action="store_true")
+    parser.add_argument("--rate", action="store_true")
     options = parser.parse_args()
     if not options.spread:
         # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
@@ -180,6 +206,8 @@ def main() -> None:
     gpu = Gpu(int(os.environ["LOCAL_RANK"]) if options.spread else 0)
     if options.copies:
         print(json.dumps(copies(gpu, options.mib << 20)))
+    elif options.rate:
+        rates(gpu, options.mib << 20, options.nccl)
     else:
         peers = Communicator(gpu, options.nccl) if options.nccl else None
         train(gpu, options.mib << 20, peers, options.workers)

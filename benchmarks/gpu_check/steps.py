@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
+from statistics import median
 
 import parts
 from trainings import Training, Trainings
@@ -26,13 +27,15 @@ from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
-from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.native import native_dir, program
 
-GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes", "migrate")
+GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes", "migrate", "bandwidth")
 _HERE = Path(__file__).resolve().parent
 _JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
 """Of the undisturbed training: more than the other gets to."""
+_SUM_MIB = 256
+"""Of the sums that measure the bandwidth."""
 _DRIVERS_OWN = 16 << 20
 """That may be in use more or less on an idle GPU, when the driver has started anew."""
 _MACHINE = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
@@ -53,6 +56,10 @@ def _printed(*command: str | Path) -> str:
             command, capture_output=True, text=True, check=False, timeout=120
         ).stdout.strip()
     return ""
+
+
+def _rdma_devices() -> list[str]:
+    return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
 
 
 class Check:
@@ -80,6 +87,7 @@ class Check:
             self._all_gpus,
             self._nodes,
             self._migrate,
+            self._bandwidth,
         )
         for name, group in zip(GROUPS, groups, strict=True):
             if name in (self._options.only or GROUPS):
@@ -174,6 +182,39 @@ class Check:
         lacks = self._no_nccl if training.nodes else "needs two nodes in --nodes"
         self._do("live migration, there and back", partial(self._jobs.migrate, training, nodes[-1:]), lacks)
 
+    def _bandwidth(self) -> None:
+        """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
+        rather than use another. Both jobs start without `--gpu`, which may turn NCCL's InfiniBand off.
+        """
+        transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if _rdma_devices() else "tcp")
+        nodes = self._options.nodes
+        lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
+        size = str(min(_SUM_MIB, self._mib // 8))
+        job = [*_JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
+        own: Facts = {}
+
+        def measure(name: str, plugin: str, facts: Facts) -> None:
+            # By name and folder: not every NCCL takes a path.
+            folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
+            settings = [f"NCCL_NET={name}", f"NCCL_NET_PLUGIN={plugin}", f"LD_LIBRARY_PATH={folders}"]
+            settings.append(f"CWSNAP_NET_TRANSPORT={transport}")
+            training = replace(self._spread(name, nodes), command=["env", *settings, *job], run_options=())
+            self._jobs.run(training, facts)
+            told = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", self._jobs.output(), re.MULTILINE)
+            self._jobs.stop()
+            rate, small = (median(map(float, column)) for column in zip(*told, strict=True))
+            facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small}
+            facts["result"] = f"{transport}: {rate:.3g} GB/s, a small sum {small:.0f} us"
+            if name != "cwsnap":
+                own.update(facts)
+            elif own:
+                facts["ratio"] = round(rate / own["bus_gb_s"], 3)
+                facts["result"] += f"; {facts['ratio']:.0%} of NCCL's own bandwidth"
+
+        theirs = "IB" if transport == "rdma" else "Socket"
+        self._do("bandwidth: NCCL's own transport", partial(measure, theirs, "none"), lacks)
+        self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), lacks)
+
     def _ladder(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
         """Each step adds one thing that can fail."""
         self._do(f"{title}: sums", partial(self._jobs.run, training), lacks)
@@ -210,7 +251,7 @@ class Check:
             lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
             facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
         (self._jobs.evidence / "topology.txt").write_text(_printed("nvidia-smi", "topo", "-m"))
-        facts["rdma"] = sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+        facts["rdma"] = _rdma_devices()
         facts["cw-gpu"] = _printed(program("cw-gpu"), "driver")
         cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
         facts["machine"] = {

@@ -46,6 +46,7 @@ class Training:
     losses: Mapping[str, str] | None = None
     """The right one for each step, if the job does not check itself."""
     take_options: Sequence[str] = ()
+    run_options: Sequence[str] = ("--gpu",)
 
 
 class Trainings:
@@ -89,7 +90,7 @@ class Trainings:
             self._current, self._snapshot = training, ""
             self._id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
             where = ["--nproc-per-node", str(training.ranks), *_on(training.nodes)]
-            self.command("run", "--job-id", self._id, "--gpu", *where, "--", *training.command)
+            self.command("run", "--job-id", self._id, *training.run_options, *where, "--", *training.command)
             self.goes_on(1)
         self._sound = False
 

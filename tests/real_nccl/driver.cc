@@ -1,4 +1,5 @@
 // The calls of cuda.h that NCCL, torch and libcwnccl.so make.
+#include <cuda_runtime_api.h>
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -195,4 +196,15 @@ CUresult cuPointerGetAttribute(void* to, CUpointer_attribute which, CUdeviceptr 
     default:
       return reply(static_cast<int*>(to), 0);
   }
+}
+
+// For the job of scripts/gpu_check.
+
+CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
+CUresult cuMemAlloc(CUdeviceptr* to, size_t bytes) { return CUresult(cudaMalloc(reinterpret_cast<void**>(to), bytes)); }
+CUresult cuMemcpyHtoD(CUdeviceptr to, const void* from, size_t bytes) {
+  return CUresult(cudaMemcpy(pointer(to), from, bytes, cudaMemcpyHostToDevice));
+}
+CUresult cuMemcpyDtoH(void* to, CUdeviceptr from, size_t bytes) {
+  return CUresult(cudaMemcpy(to, pointer(from), bytes, cudaMemcpyDeviceToHost));
 }

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests import fake_gpu, fake_nccl
+from tests import fake_gpu, fake_nccl, real_nccl
 from tests.build import compile_c
 from tests.fake_gpu import GPU, KIB, OTHER_GPU
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
@@ -166,6 +166,21 @@ def test_a_live_migration(make_lab: MakeLab, fault: str) -> None:  # noqa: F811
     assert step["verdict"] == ("FAILED" if fault else "ok"), step["why"]
     if not fault:
         assert [step["facts"][way]["trees"][0]["to"] for way in ("there", "back")] == ["n3", "n1"]
+
+
+@real_nccl.needed
+@pytest.mark.slow
+@pytest.mark.lab
+def test_the_bandwidth_of_the_net_plugin(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    folder = real_nccl.libraries()[0].parent
+    variables = {"LD_LIBRARY_PATH": str(folder), "CUDA_VISIBLE_DEVICES": "0", "CWSNAP_NET_TRANSPORT": "tcp"}
+    for name, value in (real_nccl.VARIABLES | variables).items():
+        monkeypatch.setenv(name, value)
+    steps = check("--only=bandwidth", "--nodes", "n1,n2", "--cluster", make_lab(2, 1).cluster_file)
+    assert judged(steps, "ok").keys() == steps.keys()
+    own, ours = (steps[f"bandwidth: {name}"]["facts"] for name in ("NCCL's own transport", "our net plugin"))
+    assert "Using network Socket" in own["nccl"] and "Using network cwsnap" in ours["nccl"]
+    assert ours["ratio"] == round(ours["bus_gb_s"] / own["bus_gb_s"], 3) > 0
 
 
 @pytest.mark.slow
