@@ -16,7 +16,7 @@ from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
+from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_plugin
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
@@ -89,21 +89,27 @@ def test_command(context: CommandContext, **options: Any) -> int:
 @command("plugin-path")
 @settings_options()
 @click.option("--profiler", is_flag=True, help="Print the profiler plugin's path, for NCCL_PROFILER_PLUGIN.")
-def plugin_path_command(context: CommandContext, profiler: bool) -> None:
+@click.option("--rccl", is_flag=True, help="Print the path of the copy that has RCCL's name for it.")
+def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> None:
     """Print the path of the net plugin, for NCCL_NET_PLUGIN.
 
     \b
     export NCCL_NET_PLUGIN=$(cw-snapshot network plugin-path)
+
+    For an NCCL that takes no path, add the file's folder to LD_LIBRARY_PATH and set NCCL_NET_PLUGIN=cwsnap.
+    Containers find the plugin in the folder of cw-standby.
     """
-    print_plugin_path(context, profiler=profiler)
+    if profiler and rccl:
+        raise UsageError(what="give one of --profiler and --rccl")
+    print_plugin_path(context, profiler=profiler, rccl=rccl)
 
 
 network_command.add_command(test_command)
 network_command.add_command(plugin_path_command)
 
 
-def print_plugin_path(context: CommandContext, *, profiler: bool) -> None:
-    path = str(profiler_plugin() if profiler else net_plugin())
+def print_plugin_path(context: CommandContext, *, profiler: bool, rccl: bool = False) -> None:
+    path = str(profiler_plugin() if profiler else rccl_net_plugin() if rccl else net_plugin())
     context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
 
 

@@ -12,3 +12,9 @@ foreach(plugin nccl-net-cwsnap nccl-profiler-cwsnap)
   set_target_properties(${plugin} PROPERTIES LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/exports.map)
   install(TARGETS ${plugin} LIBRARY DESTINATION cw_snapshot/native)
 endforeach()
+# The same plugin under the name that AMD's RCCL looks for. A copy, because a wheel has no symbolic links.
+install(CODE [[
+  set(native "$ENV{DESTDIR}${CMAKE_INSTALL_PREFIX}/cw_snapshot/native")
+  file(REMOVE "${native}/librccl-net-cwsnap.so")
+  file(COPY_FILE "${native}/libnccl-net-cwsnap.so" "${native}/librccl-net-cwsnap.so")
+]])

@@ -91,6 +91,11 @@ def net_plugin() -> Path:
     return native_dir() / "libnccl-net-cwsnap.so"
 
 
+def rccl_net_plugin() -> Path:
+    """Return the path of a copy of :func:`net_plugin` that has the name which AMD's RCCL looks for."""
+    return native_dir() / "librccl-net-cwsnap.so"
+
+
 def profiler_plugin() -> Path:
     """Return the NCCL profiler plugin that measures how long each rank waits."""
     return native_dir() / "libnccl-profiler-cwsnap.so"

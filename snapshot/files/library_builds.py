@@ -33,6 +33,10 @@ LIBRARIES = (
     "libnccl-profiler-cwsnap.so",
     "libcwverbs.so",
 )
+_OTHER_NAMES = {"librccl-net-cwsnap.so": "libnccl-net-cwsnap.so"}
+"""Further links to a build's files. They are no part of a build: an earlier release refuses a snapshot whose
+build has a file that it does not know.
+"""
 BUILDS, CURRENT = "builds", "current"
 NAME = "[0-9a-f]{64}"
 MAX_BUILD_BYTES = 64 << 20
@@ -216,10 +220,10 @@ class LibraryBuilds:
             for old in _unmapped({claim.stem for claim in self._records.glob(f"*.{_AGENT}")} - {build}):
                 (self._records / f"{old}.{_AGENT}").unlink()
             self._remove_unused(builds)
-        for name in files:
+        for link, name in ({name: name for name in files} | _OTHER_NAMES).items():
             # A file of this name is an earlier release's, whose jobs and snapshots need it where it is.
-            if not os.path.lexists(self._folder / name):
-                (self._folder / name).symlink_to(f"{BUILDS}/{CURRENT}/{name}")
+            if name in files and not os.path.lexists(self._folder / link):
+                (self._folder / link).symlink_to(f"{BUILDS}/{CURRENT}/{name}")
 
     def _remove_unused(self, builds: Path, spared: str = "") -> None:
         needed = {spared}

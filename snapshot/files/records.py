@@ -29,6 +29,7 @@ _OWN_BINARIES = (
     "libcwverbs.so",
     "libnccl-net-cwsnap.so",
     "libnccl-profiler-cwsnap.so",
+    "librccl-net-cwsnap.so",
 )
 
 

@@ -13,6 +13,7 @@ import pytest
 from cw_snapshot.cli import links_cmd
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.snapshot.files.records import FileRecord
 from tests.cli.conftest import Run
 from tests.nccl_net_c.conftest import Pair
 
@@ -55,6 +56,13 @@ def test_watching_shows_rates(run: Run, pair: Pair, monkeypatch: pytest.MonkeyPa
 def test_where_the_plugin_is(run: Run) -> None:
     assert Path(run("links", "--plugin").out.strip()).is_file()
     assert run("links").code == 2
+
+
+def test_the_plugin_has_rccls_name_too(run: Run) -> None:
+    usual, rccl = (Path(run("network", "plugin-path", *more).out.strip()) for more in ([], ["--rccl"]))
+    assert rccl == usual.with_name("librccl-net-cwsnap.so") and rccl.read_bytes() == usual.read_bytes()
+    assert FileRecord(1, str(rccl), os.O_RDONLY, 0, 1, 0o644).is_own_binary, "snapshots store it"
+    assert run("network", "plugin-path", "--rccl", "--profiler").code == 2
 
 
 def test_a_job_without_the_plugin(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

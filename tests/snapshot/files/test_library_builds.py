@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.snapshot import native
 from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries, stored_builds
 from cw_snapshot.snapshot.files.library_builds import (
@@ -58,6 +59,15 @@ def test_only_a_builds_own_content_gets_its_name(tmp_path: Path, stream: bytes) 
         with pytest.raises(ChangesUnreadableError):
             libraries.supply(pour)
         assert contents(tmp_path) == {b"ours"}
+
+
+def test_rccls_name_leads_to_the_net_plugin_and_is_no_part_of_a_build(tmp_path: Path) -> None:
+    for name in ("state", "cws"):
+        (tmp_path / name).mkdir()
+    LibraryBuilds.publish(tmp_path / "state", tmp_path / "cws", native.native_dir())
+    name = native.rccl_net_plugin().name
+    assert (tmp_path / "cws" / name).samefile(tmp_path / "cws" / native.net_plugin().name)
+    assert not list(tmp_path.glob(f"cws/builds/*/{name}"))
 
 
 def test_a_folder_that_no_agent_offers_is_not_written(tmp_path: Path) -> None:
