@@ -1,7 +1,7 @@
 """A stand-in for libibverbs and the network behind it: hosts, rails and faults.
 
 It carries reliable connections between processes, across namespaces and containers, in packets with sequence
-numbers, acknowledgements and retransmission. `fabric.h` lists the faults, properties and counters. Each process
+numbers, acknowledgements and retransmission. `fabric.h` lists the faults, properties and counters. A process
 with an open device runs its NICs in a thread, so unlike a real NIC, a stopped process acknowledges nothing.
 """
 
@@ -122,7 +122,7 @@ class Fabric:
             self.set_gids(port, [(local, 1), (local, 2), (ipv4, 1), (ipv4, 2)] if roce else [(local, 1)])
 
     def env(self, host: str) -> dict[str, str]:
-        """Return the variables that put a process on `host`."""
+        """Return the variables that put a process on `host`; if that is empty, on the one of its hostname."""
         paths = filter(None, (str(self.folder / "lib"), os.environ.get("LD_LIBRARY_PATH")))
         return {"RDMA_FABRIC": str(self.folder), "RDMA_FABRIC_HOST": host, "LD_LIBRARY_PATH": ":".join(paths)}
 

@@ -22,7 +22,7 @@ constexpr Nanos NEVER = INT64_MAX;
 constexpr uint32_t FIRST_QPN = 0x100, PSN_MASK = 0xffffff;
 
 struct Device : ibv_device {
-  int first_port, ports, index;
+  int first_port, ports;
 };
 
 struct Context : verbs_context {

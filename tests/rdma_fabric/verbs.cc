@@ -48,7 +48,9 @@ std::string this_host() {
   stat("/proc/thread-self/ns/net", &status);
   if (readlink((self.folder + "/namespaces/" + std::to_string(status.st_ino)).c_str(), name, sizeof name - 1) > 0)
     return name;
-  return getenv("RDMA_FABRIC_HOST") ? getenv("RDMA_FABRIC_HOST") : "";
+  if (const char* host = getenv("RDMA_FABRIC_HOST"); host && *host) return host;
+  gethostname(name, sizeof name - 1);
+  return name;
 }
 
 ibv_mtu mtu_code(int64_t bytes) { return ibv_mtu(__builtin_ctzll(bytes) - 7); }
@@ -130,6 +132,8 @@ ibv_mr* add_region(ibv_pd* pd, void* address, size_t length, uint64_t iova, unsi
     error = EBADF;
   } else if (access & IBV_ACCESS_REMOTE_WRITE && !(access & IBV_ACCESS_LOCAL_WRITE)) {
     error = refused(device, "remote write without local write");
+  } else if (knob(device, K_reg_limit) && int64_t(length) > knob(device, K_reg_limit)) {
+    error = ENOMEM;
   } else if (!length) {
     error = EINVAL;
   } else if (!dmabuf) {
@@ -235,9 +239,11 @@ int query_port(ibv_context* context, uint8_t number, ibv_port_attr* out, size_t 
   attr.gid_tbl_len = FABRIC_GIDS, attr.pkey_tbl_len = roce ? 1 : PKEYS, attr.lid = roce ? 0 : knob(port, K_lid);
   attr.active_speed = knob(port, K_speed), attr.active_width = knob(port, K_width);
   attr.link_layer = roce ? IBV_LINK_LAYER_ETHERNET : IBV_LINK_LAYER_INFINIBAND;
-  attr.flags = roce ? IBV_QPF_GRH_REQUIRED : 0;
+  attr.flags = roce || knob(port, K_grh_required) ? IBV_QPF_GRH_REQUIRED : 0;
   memset(out, 0, size);
   memcpy(out, &attr, std::min(size, sizeof attr));
+  uint32_t speed = knob(port, K_speed);  // active_speed_ex, which older headers lack
+  if (size >= 56) memcpy(reinterpret_cast<char*>(out) + 52, &speed, sizeof speed);
   return 0;
 }
 
@@ -270,7 +276,7 @@ int modify(Qp* qp, const ibv_qp_attr& to, int mask) {
   } else if (state == IBV_QPS_RTR) {
     const ibv_ah_attr& address = to.ah_attr;
     if (address.port_num != qp->attr.port_num) return refuse("the address names another port");
-    if (knob(port, K_roce) && !address.is_global) return refuse("RoCE without a GID");
+    if ((knob(port, K_roce) || knob(port, K_grh_required)) && !address.is_global) return refuse("an address without a GID");
     if (to.path_mtu < IBV_MTU_256 || to.path_mtu > IBV_MTU_4096) return refuse("no such MTU");
     if (address.is_global) {
       if (address.grh.sgid_index >= FABRIC_GIDS) return EINVAL;
@@ -322,17 +328,19 @@ ibv_device** ibv_get_device_list(int* found) {
   if (self.folder != getenv("RDMA_FABRIC")) self.folder = getenv("RDMA_FABRIC"), self.devices.clear();
   std::string host = this_host();
   auto list = static_cast<ibv_device**>(calloc(state->count + 1, sizeof(ibv_device*)));
-  int listed = 0;
+  int listed = 0, known = 0;
   for (int port = 0; port < state->count; port++) {
     std::string name = state->ports[port].name;
     if (name.rfind(host + "/", 0) || state->ports[port].value[K_first_port] != port) continue;
+    int index = known++;
+    if (state->ports[port].value[K_unlisted]) continue;
     Device*& device = self.devices[name];
     if (!device) {
-      device = new Device{{}, port, 0, listed};
+      device = new Device{{}, port, 0};
       for (int i = port; i < state->count; i++) device->ports += state->ports[i].value[K_first_port] == port;
       device->node_type = IBV_NODE_CA, device->transport_type = IBV_TRANSPORT_IB;
       snprintf(device->name, sizeof device->name, "%s", name.c_str() + host.size() + 1);
-      snprintf(device->dev_name, sizeof device->dev_name, "uverbs%d", listed);
+      snprintf(device->dev_name, sizeof device->dev_name, "uverbs%d", index);
       std::string classes = self.folder + "/hosts/" + host + "/sys/class/";
       (classes + "infiniband/" + device->name).copy(device->ibdev_path, sizeof device->ibdev_path - 1);
       (classes + "infiniband_verbs/" + device->dev_name).copy(device->dev_path, sizeof device->dev_path - 1);
