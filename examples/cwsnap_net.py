@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 
 HANDLE_BYTES = 128
 REMOTE_ERROR = 6
+HOST, CUDA = 1, 2
+"""Kinds of memory."""
 _SLOTS = (  # noqa: SIM905 - one word each
     "init devices getProperties listen connect accept regMr regMrDmaBuf deregMr isend irecv iflush test "
     "closeSend closeRecv closeListen getDeviceMr irecvConsumed makeVDevice finalize setNetAttr"
@@ -104,25 +106,61 @@ class Plugin:
         self._call("accept", listener, ctypes.byref(comm), *device_handle)
         return comm if comm.value else None
 
-    def isend(self, comm: ctypes.c_void_p, address: int, size: int, tag: int = 0) -> ctypes.c_void_p | None:
+    def register(self, comm: ctypes.c_void_p, address: int, size: int, kind: int = HOST) -> ctypes.c_void_p:
+        """The region by which this communicator may use the memory. RDMA needs one; TCP does not."""
+        region = ctypes.c_void_p()
+        length = ctypes.c_size_t(size) if self.version >= 8 else ctypes.c_int(size)
+        self._call("regMr", comm, ctypes.c_void_p(address), length, ctypes.c_int(kind), ctypes.byref(region))
+        return region
+
+    def register_dmabuf(
+        self, comm: ctypes.c_void_p, address: int, size: int, fd: int, offset: int = 0
+    ) -> ctypes.c_void_p:
+        """The region of GPU memory that lies at `offset` in a dmabuf."""
+        region = ctypes.c_void_p()
+        memory = [ctypes.c_void_p(address), ctypes.c_size_t(size), ctypes.c_int(CUDA)]
+        dmabuf = [ctypes.c_uint64(offset), ctypes.c_int(fd)]
+        self._call("regMrDmaBuf", comm, *memory, *dmabuf, ctypes.byref(region))
+        return region
+
+    def deregister(self, comm: ctypes.c_void_p, region: ctypes.c_void_p) -> None:
+        self._call("deregMr", comm, region)
+
+    def isend(
+        self, comm: ctypes.c_void_p, address: int, size: int, tag: int = 0, region: ctypes.c_void_p = _NULL
+    ) -> ctypes.c_void_p | None:
         """Begin to send memory; None: call again."""
         request = ctypes.c_void_p()
         profiler = [_NULL] if self.version >= 10 else []
-        words = [comm, ctypes.c_void_p(address), self._size(size), ctypes.c_int(tag), _NULL, *profiler]
+        words = [comm, ctypes.c_void_p(address), self._size(size), ctypes.c_int(tag), region, *profiler]
         self._call("isend", *words, ctypes.byref(request))
         return request if request.value else None
 
-    def irecv(self, comm: ctypes.c_void_p, buffers: Sequence[tuple[int, int, int]]) -> ctypes.c_void_p | None:
+    def irecv(
+        self, comm: ctypes.c_void_p, buffers: Sequence[tuple[int, int, int]], region: ctypes.c_void_p = _NULL
+    ) -> ctypes.c_void_p | None:
         """Begin to receive into buffers of (address, size, tag); None: call again."""
         count = len(buffers)
         addresses = (ctypes.c_void_p * count)(*(address for address, _, _ in buffers))
         sizes = (self._size * count)(*(size for _, size, _ in buffers))
         tags = (ctypes.c_int * count)(*(tag for _, _, tag in buffers))
-        handles = (ctypes.c_void_p * count)()
-        request = ctypes.c_void_p(1)
-        profiler = [handles] if self.version >= 10 else []
-        words = [comm, ctypes.c_int(count), addresses, sizes, tags, handles, *profiler]
+        regions = (ctypes.c_void_p * count)(*[region] * count)
+        request = ctypes.c_void_p(1)  # NCCL's offer to do without a completion
+        profiler = [(ctypes.c_void_p * count)()] if self.version >= 10 else []
+        words = [comm, ctypes.c_int(count), addresses, sizes, tags, regions, *profiler]
         self._call("irecv", *words, ctypes.byref(request))
+        return request if request.value else None
+
+    def iflush(
+        self, comm: ctypes.c_void_p, buffers: Sequence[tuple[int, int]], region: ctypes.c_void_p
+    ) -> ctypes.c_void_p | None:
+        """Begin to make received buffers of (address, size) visible to the GPU; None: they are."""
+        count = len(buffers)
+        addresses = (ctypes.c_void_p * count)(*(address for address, _ in buffers))
+        sizes = (ctypes.c_int * count)(*(size for _, size in buffers))
+        regions = (ctypes.c_void_p * count)(*[region] * count)
+        request = ctypes.c_void_p()
+        self._call("iflush", comm, ctypes.c_int(count), addresses, sizes, regions, ctypes.byref(request))
         return request if request.value else None
 
     def test(self, request: ctypes.c_void_p) -> list[int] | None:
