@@ -1,6 +1,6 @@
 # The NCCL plugins. They are loaded into processes with a C++ library of their own, so they bring their own and
 # export only NCCL's tables. They stay loaded, because NCCL before 2.28 never says that it has finished.
-file(GLOB sources CONFIGURE_DEPENDS *.cc)
+file(GLOB sources CONFIGURE_DEPENDS *.cc rdma/*.cc)
 add_library(nccl-net-cwsnap MODULE ${sources})
 # A separate library: NCCL would turn on a profiler that it finds in the net plugin without being asked.
 add_library(nccl-profiler-cwsnap MODULE profiler/profiler.cc profiler/timeline.cc control.cc loop.cc auth.cc)

@@ -16,7 +16,7 @@ enum Result : int {
   kRemoteError = 6,
 };
 
-constexpr int kPointerHost = 1;
+constexpr int kPointerHost = 1, kPointerGpu = 2, kPointerDmabuf = 4;
 constexpr size_t kHandleBytes = 128;
 constexpr int kMostRequests = 32;               // NCCL's limit for one communicator …
 constexpr int kMostReceives = 8;                // … times the receives that one request may group

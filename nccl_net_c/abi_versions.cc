@@ -8,8 +8,10 @@ using namespace abi;
 
 int init_once(Logger logger) { return core::init(logger); }
 int init_with_profiler(Logger logger, void*) { return core::init(logger); }
-int init_with_context(void** context, uint64_t, Config*, Logger logger, void*) {
-  *context = nullptr;
+
+// A communicator's context is its traffic class, plus one.
+int init_with_context(void** context, uint64_t, Config* config, Logger logger, void*) {
+  *context = reinterpret_cast<void*>(intptr_t{config && config->trafficClass >= 0 ? config->trafficClass + 1 : 0});
   return core::init(logger);
 }
 int finalize(void*) { return core::finalize(); }
@@ -24,6 +26,7 @@ int properties(int device, Properties* to) {
   to->guid = all.guid;
   to->ptrSupport = all.ptrSupport;
   to->speed = all.speed;
+  to->port = all.port;
   to->maxComms = all.maxComms;
   to->maxRecvs = all.maxRecvs;
   if constexpr (sizeof(Properties) >= sizeof(Properties10)) {
@@ -40,40 +43,34 @@ int properties(int device, Properties* to) {
 int listen_with_context(void*, int device, void* handle, void** listener) {
   return core::listen(device, handle, listener);
 }
-int connect8(int device, void* handle, void** sender, void**) {
-  return core::connect(device, handle, sender);
+int connect6(int device, void* handle, void** sender) { return core::connect(device, -1, handle, sender); }
+int connect8(int device, void* handle, void** sender, void**) { return connect6(device, handle, sender); }
+int connect10(int device, Config* config, void* handle, void** sender, void**) {
+  return core::connect(device, config ? config->trafficClass : -1, handle, sender);
 }
-int connect10(int device, Config*, void* handle, void** sender, void**) {
-  return core::connect(device, handle, sender);
-}
-int connect_with_context(void*, int device, void* handle, void** sender, void**) {
-  return core::connect(device, handle, sender);
+int connect_with_context(void* context, int device, void* handle, void** sender, void**) {
+  return core::connect(device, static_cast<int>(reinterpret_cast<intptr_t>(context)) - 1, handle, sender);
 }
 int accept8(void* listener, void** receiver, void**) { return core::accept(listener, receiver); }
 
-// TCP needs no registration. Host memory only: NCCL copies from and to GPUs itself.
 template <typename Size>
-int register_memory(void*, void*, Size, int type, void** handle) {
-  *handle = nullptr;
-  return type == kPointerHost ? kSuccess : kInvalidUsage;
+int register_memory(void* comm, void* data, Size size, int type, void** memory) {
+  return core::register_memory(comm, data, size, type, 0, -1, memory);
 }
-int deregister_memory(void*, void*) { return kSuccess; }
 
-int send_int(void* sender, void* data, int size, int tag, void*, void** request) {
-  return size < 0 ? kInvalidArgument : core::send(sender, data, size, tag, request);
+int send_int(void* sender, void* data, int size, int tag, void* memory, void** request) {
+  return size < 0 ? kInvalidArgument : core::send(sender, data, size, tag, memory, request);
 }
-int send_size(void* sender, void* data, size_t size, int tag, void*, void*, void** request) {
-  return core::send(sender, data, size, tag, request);
+int send_size(void* sender, void* data, size_t size, int tag, void* memory, void*, void** request) {
+  return core::send(sender, data, size, tag, memory, request);
 }
-int receive_int(void* receiver, int count, void** data, int* sizes, int* tags, void**, void** request) {
-  return core::receive(receiver, count, data, sizes, tags, request);
+int receive_int(void* receiver, int count, void** data, int* sizes, int* tags, void** memories, void** request) {
+  return core::receive(receiver, count, data, sizes, tags, memories, request);
 }
-int receive_size(void* receiver, int count, void** data, size_t* sizes, int* tags, void**, void**,
+int receive_size(void* receiver, int count, void** data, size_t* sizes, int* tags, void** memories, void**,
                  void** request) {
-  return core::receive(receiver, count, data, sizes, tags, request);
+  return core::receive(receiver, count, data, sizes, tags, memories, request);
 }
-// Called after receives into GPU memory only.
-int flush(void*, int, void**, int*, void**, void**) { return kInternalError; }
 
 constexpr char kName[] = "cwsnap";
 
@@ -87,11 +84,11 @@ constexpr Net with_context() {
           connect_with_context,
           accept8,
           register_memory<size_t>,
-          nullptr,
-          deregister_memory,
+          core::register_memory,
+          core::deregister_memory,
           send_size,
           receive_size,
-          flush,
+          core::flush,
           core::test,
           core::close_sender,
           core::close_receiver,
@@ -115,14 +112,14 @@ CWSNAP_EXPORT abi::Net6 ncclNetPlugin_v6 = {kName,
                                             core::devices,
                                             properties<abi::Properties6>,
                                             core::listen,
-                                            core::connect,
+                                            connect6,
                                             core::accept,
                                             register_memory<int>,
-                                            nullptr,
-                                            deregister_memory,
+                                            core::register_memory,
+                                            core::deregister_memory,
                                             send_int,
                                             receive_int,
-                                            flush,
+                                            core::flush,
                                             core::test,
                                             core::close_sender,
                                             core::close_receiver,
@@ -136,11 +133,11 @@ CWSNAP_EXPORT abi::Net8 ncclNetPlugin_v8 = {kName,
                                             connect8,
                                             accept8,
                                             register_memory<size_t>,
-                                            nullptr,
-                                            deregister_memory,
+                                            core::register_memory,
+                                            core::deregister_memory,
                                             send_int,
                                             receive_int,
-                                            flush,
+                                            core::flush,
                                             core::test,
                                             core::close_sender,
                                             core::close_receiver,
@@ -156,11 +153,11 @@ CWSNAP_EXPORT abi::Net10 ncclNetPlugin_v10 = {kName,
                                               connect10,
                                               accept8,
                                               register_memory<size_t>,
-                                              nullptr,
-                                              deregister_memory,
+                                              core::register_memory,
+                                              core::deregister_memory,
                                               send_size,
                                               receive_size,
-                                              flush,
+                                              core::flush,
                                               core::test,
                                               core::close_sender,
                                               core::close_receiver,

@@ -13,6 +13,7 @@
 
 #include "host.h"
 #include "auth.h"
+#include "rdma/receive_end.h"
 
 namespace cwsnap {
 namespace {
@@ -143,6 +144,7 @@ void Acceptor::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
   const bool first = !receiver;
   if (first) {
     receiver = new Receiver(host_, who.comm, listener->second->device);
+    if (host_.rdma) receiver->offload = std::make_unique<rdma::ReceiveEnd>(*host_.rdma, *receiver);
     host_.add(receiver);
   }
   Frame welcome;

@@ -39,6 +39,35 @@ void Comm::opened(Lane& lane) {
   path.last_event = "connected";
   path.last_event_at = now_ms();
   path.bytes_before = path.bytes;
+  for (size_t i = 0; i < unacknowledged_.size(); ++i) say_control(lane, i);
+}
+
+void Comm::say_control(Lane& lane, size_t index) {
+  Frame frame;
+  frame.kind = FrameKind::Control;
+  frame.length = static_cast<uint32_t>(unacknowledged_[index].size());
+  frame.message = acknowledged_ + index;
+  frame.offset = controls_arrived_;
+  lane.say(frame, unacknowledged_[index].data());
+}
+
+void Comm::send_control(const void* bytes, size_t size) {
+  const auto* begin = static_cast<const uint8_t*>(bytes);
+  unacknowledged_.emplace_back(begin, begin + size);
+  for (Path& path : paths_)
+    if (path.lane && path.lane->open) say_control(*path.lane, unacknowledged_.size() - 1);
+}
+
+// Each lane carries all messages from some acknowledged one on, so the next one is never skipped.
+void Comm::control_arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
+  for (; acknowledged_ < frame.offset && !unacknowledged_.empty(); ++acknowledged_) unacknowledged_.pop_front();
+  if (!frame.length) return;
+  const bool is_next = frame.message == controls_arrived_;
+  Frame answer;
+  answer.kind = FrameKind::Control;
+  answer.offset = controls_arrived_ += is_next;
+  lane.say(answer);
+  if (is_next) offload->control_arrived(words, frame.length);
 }
 
 // Some networks pass a greeting but no larger packet. Such a lane keeps reopening and is lost each time.
@@ -79,8 +108,12 @@ Lane* Comm::any_open() const {
   return nullptr;
 }
 
-bool Comm::common(Lane&, const Frame& frame) {
+bool Comm::common(Lane& from, const Frame& frame, const uint8_t* words) {
   switch (frame.kind) {
+    case FrameKind::Control:
+      if (!offload || !from.open) return false;
+      control_arrived(from, frame, words);
+      return true;
     case FrameKind::Down:
       if (frame.lane < paths_.size()) {
         Lane* lane = paths_[frame.lane].lane.get();
@@ -112,6 +145,7 @@ void Comm::fail(int result) {
   for (Path& path : paths_)
     if (path.lane) path.lane->drop();
   requests.fail(result);
+  if (offload) offload->control_failed(result);
 }
 
 bool Comm::tick(int64_t now, int64_t missed) {
@@ -134,6 +168,7 @@ bool Comm::tick(int64_t now, int64_t missed) {
   useful_at_ += missed;  // a stopped process did not try to connect
   if (std::any_of(paths_.begin(), paths_.end(), [&](const Path& path) { return proven(path, now); }))
     useful_at_ = now;
+  if (offload) useful_at_ = std::max(useful_at_, offload->progressed_at());
   if (!any_open()) {
     const int64_t useless = now - useful_at_;
     const bool gone = !peer_rests_ && refused_for_ > host.settings.gone_ms;
@@ -180,6 +215,7 @@ void Comm::wake() {
   // Peers usually quiesce together, and one that did so after us had no lane to notify us. If a lane is open,
   // we never quiesced, and the peer can notify us.
   peer_rests_ |= !any_open();
+  if (offload) offload->wake();
 }
 
 void Comm::remap(const std::vector<AddressChange>& moves) {
@@ -209,6 +245,7 @@ std::string Comm::describe() const {
   std::string text = "{\"id\":\"" + std::to_string(id) + "\",\"role\":\"" + role() +
                      "\",\"device\":" + std::to_string(device) + ",\"error\":" + std::to_string(error()) +
                      ",\"lanes\":[";
+  if (offload) text += offload->describe_lanes() + "],\"control_lanes\":[";
   for (size_t i = 0; i < paths_.size(); ++i) {
     const Path& path = paths_[i];
     const Lane* lane = path.lane.get();
@@ -226,6 +263,7 @@ std::string Comm::describe() const {
 }
 
 void Comm::describe_waits(int64_t since, std::string& lanes) const {
+  if (offload) return offload->describe_waits(since, lanes);
   for (const Path& path : paths_) {
     if (!path.lane || path.lane->nic < 0) continue;
     lanes += std::string(lanes.empty() ? "" : ",") + "{\"id\":\"" + std::to_string(id) + "/" +

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <atomic>
+#include <deque>
 #include <memory>
 #include <string>
 #include <vector>
@@ -24,6 +25,23 @@ struct Remote {
 struct AddressChange {
   Address from, to;
   uint16_t port;  // 0: as before
+};
+
+// Carries a communicator's messages in place of its lanes, which then carry only its control messages. All calls come
+// from the loop's thread.
+class Offload {
+ public:
+  virtual ~Offload() = default;
+  virtual void control_arrived(const uint8_t* bytes, size_t size) = 0;
+  virtual void control_failed(int result) = 0;
+  // As those of Comm.
+  virtual uint64_t complete_below() { return 0; }
+  virtual void peer_has(uint64_t /*below*/) {}
+  virtual bool drain() { return true; }  // whether it is drained
+  virtual void wake() = 0;
+  virtual int64_t progressed_at() const = 0;
+  virtual std::string describe_lanes() const = 0;
+  virtual void describe_waits(int64_t since, std::string& lanes) const = 0;
 };
 
 class Comm : public LaneUser {
@@ -54,10 +72,16 @@ class Comm : public LaneUser {
   void describe_waits(int64_t since, std::string& lanes) const;
 
   void lost(Lane& lane, Loss loss) override;
+  void fail(int result);
+
+  // The peer's offload gets the message once, and in order. It goes over all lanes, so a silent one delays nothing.
+  void send_control(const void* bytes, size_t size);
+  bool control_is_idle() const { return unacknowledged_.empty(); }
 
   Host& host;
   const uint64_t id;
   const int device;
+  std::unique_ptr<Offload> offload;  // null over TCP
 
  protected:
   struct Path {
@@ -73,12 +97,11 @@ class Comm : public LaneUser {
 
   static constexpr int64_t kProven = 5000;  // ms after which an open lane counts as healthy
 
-  void fail(int result);
   void opened(Lane& lane);
   void announce_down(const Lane& lane);
   Lane* any_open() const;
   // Handle a frame common to both ends; false for any other.
-  bool common(Lane& lane, const Frame& frame);
+  bool common(Lane& lane, const Frame& frame, const uint8_t* words);
 
   // Messages below this number are in their buffers; we send it to the peer when this end closes.
   virtual uint64_t complete_below() const { return 0; }
@@ -98,7 +121,11 @@ class Comm : public LaneUser {
   std::atomic<int> error_{abi::kSuccess};
   std::atomic<bool> established_{false};
   bool proven(const Path& path, int64_t now) const;
+  void say_control(Lane& lane, size_t index);
+  void control_arrived(Lane& lane, const Frame& frame, const uint8_t* words);
 
+  std::deque<std::vector<uint8_t>> unacknowledged_;  // control messages, from number `acknowledged_` on
+  uint64_t acknowledged_ = 0, controls_arrived_ = 0;
   int64_t useful_at_ = now_ms();  // when an open lane last carried data or stayed up
   int64_t refused_for_ = 0;  // ms, since a lane was open. Silence does not count
 };

@@ -49,6 +49,10 @@ std::string Host::answer(const std::string& line) {
       resume(interfaces);
       return describe();
     }
+    if (std::string name; rdma && (command == "disable" || command == "enable") && words >> name) {
+      rdma->set_disabled(name, command == "disable");
+      return describe();
+    }
     if (command == "remap") {
       std::vector<AddressChange> moves;
       for (std::string from, to; words >> from >> to;) {

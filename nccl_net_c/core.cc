@@ -7,6 +7,8 @@
 
 #include "host.h"
 #include "auth.h"
+#include "rdma/receive_end.h"
+#include "rdma/send_end.h"
 
 namespace cwsnap::core {
 namespace {
@@ -24,11 +26,24 @@ struct ListenHandle {
 };
 static_assert(sizeof(ListenHandle) == abi::kHandleBytes);
 
-constexpr uint32_t kMagic = 0x4e535743;  // "CWSN"
+constexpr uint32_t kTcpMagic = 0x4e535743, kRdmaMagic = 0x52535743;  // "CWSN", "CWSR"
 
 std::mutex mutex;
 Host* host = nullptr;  // never destroyed at exit: its thread may still run then
 int users = 0;
+bool over_rdma = false;  // as `host` says, in one load
+
+uint32_t magic() { return over_rdma ? kRdmaMagic : kTcpMagic; }
+
+int count_devices() {
+  return !host ? 0 : static_cast<int>(over_rdma ? host->rdma->shown.size() : host->shown.size());
+}
+
+// NCCL always holds a Comm.
+template <typename End>
+End& end_of(void* comm) {
+  return static_cast<End&>(*static_cast<Comm*>(comm)->offload);
+}
 
 std::vector<Address> addresses(const ListenHandle& handle) {
   std::vector<Address> found(handle.count);
@@ -59,7 +74,10 @@ int init(abi::Logger logger) {
   set_logger(logger);
   const std::lock_guard lock(mutex);
   try {
-    if (!host) host = new Host;
+    if (!host) {
+      host = new Host;
+      over_rdma = host->settings.rdma;
+    }
     ++users;
     return abi::kSuccess;
   } catch (const std::runtime_error& error) {
@@ -78,20 +96,32 @@ int finalize() {
 }
 
 int devices(int* count) {
-  *count = host ? static_cast<int>(host->shown.size()) : 0;
+  *count = count_devices();
   return abi::kSuccess;
 }
 
 int properties(int device, abi::Properties12* found) {
-  if (!host || device < 0 || device >= static_cast<int>(host->shown.size())) return abi::kInvalidArgument;
-  const Nic& nic = host->shown[device];
+  if (device < 0 || device >= count_devices()) return abi::kInvalidArgument;
+  const auto text = [](const std::string& one) { return one.empty() ? nullptr : const_cast<char*>(one.c_str()); };
   *found = {};
-  found->name = const_cast<char*>(nic.name.c_str());
-  found->pciPath = nic.pci_path.empty() ? nullptr : const_cast<char*>(nic.pci_path.c_str());
-  found->guid = nic.index;
   found->ptrSupport = abi::kPointerHost;
-  found->speed = nic.speed;
-  found->maxComms = 65536;
+  if (over_rdma) {
+    const rdma::Port& port = host->rdma->ports[host->rdma->shown[device]];
+    found->name = text(port.device);
+    found->pciPath = text(port.pci_path);
+    found->guid = port.guid;
+    found->ptrSupport |= (host->rdma->peer_memory ? abi::kPointerGpu : 0) | (port.dmabuf ? abi::kPointerDmabuf : 0);
+    found->speed = port.speed;
+    found->port = port.number;
+    found->maxComms = port.most_queue_pairs;
+  } else {
+    const Nic& nic = host->shown[device];
+    found->name = text(nic.name);
+    found->pciPath = text(nic.pci_path);
+    found->guid = nic.index;
+    found->speed = nic.speed;
+    found->maxComms = 65536;
+  }
   found->maxRecvs = abi::kMostReceives;
   found->deviceCount = 1;
   found->devices[0] = device;
@@ -102,7 +132,7 @@ int properties(int device, abi::Properties12* found) {
 }
 
 int listen(int device, void* to, void** listener) {
-  if (!host || device < 0 || device >= static_cast<int>(host->shown.size())) return abi::kInvalidArgument;
+  if (device < 0 || device >= count_devices()) return abi::kInvalidArgument;
   auto* made = new Listener;
   fill_random(&made->id, sizeof made->id);
   made->device = device;
@@ -117,7 +147,7 @@ int listen(int device, void* to, void** listener) {
     for (size_t i = 0; i < handle.count; ++i)
       std::memcpy(handle.addresses + size * i, nics[i].address.data() + 16 - size, size);
   });
-  handle.magic = kMagic;
+  handle.magic = magic();
   handle.version = kProtocol;
   handle.listener = made->id;
   std::memcpy(to, &handle, sizeof handle);
@@ -125,13 +155,15 @@ int listen(int device, void* to, void** listener) {
   return abi::kSuccess;
 }
 
-int connect(int device, void* to, void** sender) {
+int connect(int device, int traffic_class, void* to, void** sender) {
   *sender = nullptr;
   ListenHandle handle;
   std::memcpy(&handle, to, sizeof handle);
-  if (!host || device < 0 || device >= static_cast<int>(host->shown.size())) return abi::kInvalidArgument;
-  if (handle.magic != kMagic || handle.version != kProtocol || !handle.count) {
-    warn("the peer does not use this plugin, or another version of it");
+  if (device < 0 || device >= count_devices()) return abi::kInvalidArgument;
+  if (handle.magic != magic() || handle.version != kProtocol || !handle.count) {
+    warn(handle.magic == (over_rdma ? kTcpMagic : kRdmaMagic)
+             ? "the peer uses the other transport: give all ranks the same CWSNAP_NET_TRANSPORT"
+             : "the peer does not use this plugin, or another version of it");
     return abi::kInvalidUsage;
   }
   if (!handle.connecting) {
@@ -139,14 +171,16 @@ int connect(int device, void* to, void** sender) {
     fill_random(&id, sizeof id);
     host->loop.call([&] {
       handle.connecting = new Sender(*host, id, device, handle.listener, {handle.port, addresses(handle)});
+      if (over_rdma)
+        handle.connecting->offload = std::make_unique<rdma::SendEnd>(*host->rdma, *handle.connecting, traffic_class);
       host->add(handle.connecting);
     });
   }
   Sender* connecting = handle.connecting;
   // Once connected it is a communicator, even if the peer has closed it since; requests report that. Check in
   // this order, because both may happen in between.
-  const int failure = connecting->error();
-  const bool established = connecting->established();
+  const int failure = over_rdma ? end_of<rdma::SendEnd>(connecting).error() : connecting->error();
+  const bool established = over_rdma ? end_of<rdma::SendEnd>(connecting).connected() : connecting->established();
   const int error = established ? abi::kSuccess : failure;
   if (error) close(connecting);
   if (error || established) handle.connecting = nullptr;
@@ -165,7 +199,22 @@ int accept(void* from, void** receiver) {
   return abi::kSuccess;
 }
 
-int send(void* to, void* data, size_t size, int tag, void** request) {
+// TCP needs no registration, and carries host memory only: NCCL copies from and to GPUs itself.
+int register_memory(void* comm, void* data, size_t size, int type, uint64_t offset, int dmabuf, void** memory) {
+  *memory = nullptr;
+  if (!over_rdma) return type == abi::kPointerHost && dmabuf < 0 ? abi::kSuccess : abi::kInvalidUsage;
+  if (dmabuf >= 0 && !verbs::library().reg_dmabuf_mr) return abi::kInvalidUsage;
+  const auto kind = type == abi::kPointerHost ? rdma::Memory::kHost : rdma::Memory::kGpu;
+  return end_of<rdma::Connection>(comm).register_memory(data, size, kind, dmabuf, offset, memory);
+}
+
+int deregister_memory(void*, void* memory) {
+  if (memory) host->rdma->registry.remove(static_cast<rdma::Memory*>(memory));
+  return abi::kSuccess;
+}
+
+int send(void* to, void* data, size_t size, int tag, void* memory, void** request) {
+  if (over_rdma) return end_of<rdma::SendEnd>(to).send(data, size, tag, static_cast<rdma::Memory*>(memory), request);
   auto* sender = static_cast<Sender*>(to);
   *request = nullptr;
   if (size > abi::kMostBytes) return abi::kInvalidArgument;
@@ -177,7 +226,9 @@ int send(void* to, void* data, size_t size, int tag, void** request) {
 }
 
 template <typename Size>
-int receive(void* from, int count, void** data, const Size* sizes, const int* tags, void** request) {
+int receive(void* from, int count, void** data, const Size* sizes, const int* tags, void** memories,
+            void** request) {
+  if (over_rdma) return end_of<rdma::ReceiveEnd>(from).receive(count, data, sizes, tags, memories, request);
   auto* receiver = static_cast<Receiver*>(from);
   *request = nullptr;
   if (count < 1 || count > abi::kMostReceives) return abi::kInvalidArgument;
@@ -191,10 +242,23 @@ int receive(void* from, int count, void** data, const Size* sizes, const int* ta
   return abi::kSuccess;
 }
 
-template int receive(void*, int, void**, const int*, const int*, void**);
-template int receive(void*, int, void**, const size_t*, const int*, void**);
+template int receive(void*, int, void**, const int*, const int*, void**, void**);
+template int receive(void*, int, void**, const size_t*, const int*, void**, void**);
+
+// Called after receives into GPU memory only.
+int flush(void* receiver, int count, void** data, int* sizes, void** memories, void** request) {
+  if (!over_rdma) return abi::kInternalError;
+  return end_of<rdma::ReceiveEnd>(receiver).flush(count, data, sizes, memories, request);
+}
 
 int test(void* which, int* done, int* sizes) {
+  if (over_rdma) {
+    auto& pending = *static_cast<rdma::Pending*>(which);
+    if (pending.kind == rdma::Pending::kSend)
+      return static_cast<rdma::SendEnd*>(pending.owner)->test(pending, done, sizes);
+    auto* end = static_cast<rdma::ReceiveEnd*>(pending.owner);
+    return pending.kind == rdma::Pending::kReceive ? end->test(pending, done, sizes) : end->test_flush(pending, done);
+  }
   auto* request = static_cast<Request*>(which);
   *done = request->state.load(std::memory_order_acquire) == Request::Done;
   if (!*done) return abi::kSuccess;

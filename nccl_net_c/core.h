@@ -11,11 +11,17 @@ int finalize();
 int devices(int* count);
 int properties(int device, abi::Properties12* found);
 int listen(int device, void* handle, void** listener);
-int connect(int device, void* handle, void** sender);
+// `traffic_class`: the communicator's, or -1.
+int connect(int device, int traffic_class, void* handle, void** sender);
 int accept(void* listener, void** receiver);
-int send(void* sender, void* data, size_t size, int tag, void** request);
+// `dmabuf`: -1 for none.
+int register_memory(void* comm, void* data, size_t size, int type, uint64_t offset, int dmabuf, void** memory);
+int deregister_memory(void* comm, void* memory);
+int send(void* sender, void* data, size_t size, int tag, void* memory, void** request);
 template <typename Size>
-int receive(void* receiver, int count, void** data, const Size* sizes, const int* tags, void** request);
+int receive(void* receiver, int count, void** data, const Size* sizes, const int* tags, void** memories,
+            void** request);
+int flush(void* receiver, int count, void** data, int* sizes, void** memories, void** request);
 int test(void* request, int* done, int* sizes);
 int close_sender(void* sender);
 int close_receiver(void* receiver);

@@ -24,6 +24,7 @@ enum class FrameKind : uint8_t {
   Rest,          // this side goes quiet; refused connections don't mean that it is dead
   Bye,           // this side has closed the communicator
   Ping,          // the kernel's ACK is the reply
+  Control,       // a message of the RDMA transport; without payload, only the acknowledgement of such messages
 };
 
 struct Frame {
@@ -47,6 +48,11 @@ constexpr size_t padding(size_t length) { return -length % sizeof(Frame); }
 
 constexpr size_t kNonceBytes = 16;
 constexpr size_t kProofBytes = 32;
-constexpr size_t kMostWords = kNonceBytes + kProofBytes;  // payload of everything but Data
+constexpr size_t kMostWords = kNonceBytes + kProofBytes;  // payload of a handshake's frames
+constexpr size_t kMostControl = 256;
+
+constexpr size_t most_payload(FrameKind kind) {
+  return kind == FrameKind::Data ? kMostChunk : kind == FrameKind::Control ? kMostControl : kMostWords;
+}
 
 }  // namespace cwsnap

@@ -23,7 +23,12 @@ std::vector<Nic> with_dead(std::vector<Nic> found, const std::vector<Nic>& befor
 
 }  // namespace
 
-Host::Host() : settings(Settings::read()), nics(find_nics(settings)), shown(nics), acceptor(*this) {
+Host::Host()
+    : settings(Settings::read()),
+      nics(find_nics(settings)),
+      shown(nics),
+      rdma(settings.rdma ? std::make_unique<rdma::Transport>(loop, settings) : nullptr),
+      acceptor(*this) {
   if (nics.empty())
     throw std::runtime_error("no NIC is up, has an address and is chosen by CWSNAP_NET_IFNAME=" +
                              settings.interfaces);
@@ -118,10 +123,11 @@ bool Host::tick(int64_t missed) {
   acceptor.tick(now);
   if (flow_ == Flow::Draining) {
     busy = true;
-    const bool drained =
-        std::all_of(comms_.begin(), comms_.end(), [](const Comm* one) { return one->drained(); });
+    bool drained = true;
+    for (const Comm* comm : comms_) drained &= comm->drained();
     if (drained || now >= rest_at_) {
       acceptor.rest();  // first: a peer that got our Rest must hear nothing else
+      if (rdma) rdma->rest();
       for (Comm* comm : comms_) comm->rest();
       flow_ = Flow::Resting;
     }
@@ -150,6 +156,7 @@ void Host::resume(const std::string& interfaces) {
     if (found.size() != nics.size())
       throw std::runtime_error("this process had " + std::to_string(nics.size()) + " NICs and finds " +
                                std::to_string(found.size()));
+    if (rdma) rdma->resume();
     nics = found;
     settings.interfaces = changed.interfaces;
     acceptor.open();
@@ -166,6 +173,7 @@ std::string Host::describe() const {
   const char* flow = flow_ == Flow::On ? "on" : flow_ == Flow::Draining ? "draining" : "at rest";
   std::string text =
       "{\"flow\":\"" + std::string(flow) + "\",\"port\":" + std::to_string(acceptor.port()) + ",\"nics\":[";
+  if (rdma) text += rdma->describe() + "],\"transport\":\"rdma\",\"control_nics\":[";
   for (const Nic& nic : nics)
     text += std::string(&nic == &nics[0] ? "" : ",") + "{\"nic\":\"" + nic.name + "\",\"address\":\"" +
             show(nic.address) + "\",\"carrier\":" + (nic.carrier ? "true" : "false") + "}";

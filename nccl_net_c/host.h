@@ -12,6 +12,7 @@
 #include "control.h"
 #include "acceptor.h"
 #include "nics.h"
+#include "rdma/transport.h"
 #include "sender.h"
 
 namespace cwsnap {
@@ -25,6 +26,7 @@ struct Host {
   std::vector<Nic> nics;
   const std::vector<Nic> shown;  // the initial NICs; NCCL keeps pointers into them
   Loop loop;
+  const std::unique_ptr<rdma::Transport> rdma;  // null over TCP
 
   // From the loop's thread.
   void add(Comm* comm);

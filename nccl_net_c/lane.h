@@ -1,5 +1,4 @@
-// A lane is one path to a peer over one pair of NICs. A communicator sees only this interface; TCP is the only
-// kind so far. docs/internals/net-plugin.md says how one over RDMA verbs would keep the same promises.
+// A lane is one connection to a peer over one pair of NICs. A communicator sees only this interface.
 #pragma once
 
 #include "frame.h"

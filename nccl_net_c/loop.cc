@@ -112,13 +112,18 @@ void Loop::change(int fd, uint32_t events, Watcher* watcher) {
   epoll_ctl(epoll_, EPOLL_CTL_MOD, fd, &event);
 }
 
-void Loop::close(int fd) {
-  // A forked child that has not yet closed its copy would keep it watched.
+void Loop::unwatch(int fd) {
   epoll_ctl(epoll_, EPOLL_CTL_DEL, fd, nullptr);
   mark(fd, false);
   paused_listeners_.erase(fd);
+}
+
+void Loop::close(int fd) {
+  unwatch(fd);  // a forked child that has not yet closed its copy would keep it watched
   ::close(fd);
 }
+
+void Loop::close_in_children(int fd, bool closes) { mark(fd, closes); }
 
 int Loop::accept(int fd, int flags, Watcher* watcher) {
   const int found = accept4(fd, nullptr, nullptr, SOCK_CLOEXEC | flags);

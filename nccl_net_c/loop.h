@@ -39,7 +39,10 @@ class Loop {
   // From the loop's thread.
   void watch(int fd, uint32_t events, Watcher* watcher);
   void change(int fd, uint32_t events, Watcher* watcher);
+  void unwatch(int fd);
   void close(int fd);
+  // From any thread: whether a forked child closes its copy of a descriptor. Watched ones are closed anyway.
+  static void close_in_children(int fd, bool closes);
   // The next connection at a listening socket; -1: none now. Without a free descriptor the socket is ignored
   // until the next tick.
   int accept(int fd, int flags, Watcher* watcher);

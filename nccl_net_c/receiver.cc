@@ -145,8 +145,8 @@ uint8_t* Receiver::place(Lane&, const Frame& frame, size_t done) {
   return message->early.data() + done;
 }
 
-void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
-  if (common(lane, frame)) return;
+void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
+  if (common(lane, frame, words)) return;
   if (frame.kind == FrameKind::Greeting && !lane.open) {
     // The peer's process is running and not quiesced. If it still had this communicator, it would soon dial.
     peer_rests_ = false;

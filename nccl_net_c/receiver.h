@@ -30,7 +30,7 @@ class Receiver : public Comm {
 
   bool quiet() const override { return incoming_.empty(); }
   const char* role() const override { return "receive"; }
-  uint64_t complete_below() const override { return complete_below_; }
+  uint64_t complete_below() const override { return offload ? offload->complete_below() : complete_below_; }
 
   uint8_t* place(Lane& lane, const Frame& frame, size_t done) override;
   void arrived(Lane& lane, const Frame& frame, const uint8_t* words) override;

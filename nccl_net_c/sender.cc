@@ -203,6 +203,7 @@ void Sender::complete(OutgoingMessage& message) {
 }
 
 void Sender::peer_has(uint64_t below) {
+  if (offload) offload->peer_has(below);
   while (!messages_.empty() && messages_.front().number < below) complete(messages_.front());
 }
 
@@ -224,6 +225,7 @@ void Sender::pull_all() {
 }
 
 bool Sender::drained() const {
+  if (offload) return offload->drain();
   return std::all_of(traffic_.begin(), traffic_.end(), [](const Traffic& one) { return !one.under_way; });
 }
 
@@ -283,7 +285,7 @@ bool Sender::next(Lane& lane, OutgoingFrame& load) {
 }
 
 void Sender::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
-  if (common(lane, frame)) return;
+  if (common(lane, frame, words)) return;
   Traffic& traffic = traffic_[lane.number];
   switch (frame.kind) {
     case FrameKind::Greeting: {

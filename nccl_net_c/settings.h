@@ -10,6 +10,7 @@
 namespace cwsnap {
 
 struct Settings {
+  bool rdma = false;       // CWSNAP_NET_TRANSPORT=rdma: the TCP lanes carry only its slow path
   std::string interfaces;  // as in NCCL_SOCKET_IFNAME
   int family = 0;          // 4, 6, or 0: IPv4 where every NIC has it
   int lanes_per_nic = 1;
@@ -26,6 +27,10 @@ struct Settings {
   // Throws std::runtime_error with a message for the user.
   static Settings read();
 };
+
+// Environment variables; empty or `usual` if unset. A number that is none, or out of range, throws std::runtime_error.
+std::string text_variable(const char* name);
+int64_t number_variable(const char* name, int64_t usual, int64_t least, int64_t most);
 
 // Messages go through NCCL's logger; until it is known, warnings go to stderr.
 void set_logger(abi::Logger logger);

@@ -148,8 +148,7 @@ bool TcpLane::consume() {
       if (in_size_ - used < sizeof frame_) break;
       std::memcpy(&frame_, in_.data() + used, sizeof frame_);
       used += sizeof frame_;
-      if (frame_.version != kProtocol ||
-          frame_.length > (frame_.kind == FrameKind::Data ? kMostChunk : kMostWords)) {
+      if (frame_.version != kProtocol || frame_.length > most_payload(frame_.kind)) {
         end(Loss::Broken);
         return false;
       }

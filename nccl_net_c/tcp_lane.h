@@ -48,7 +48,7 @@ class TcpLane : public Lane {
   Frame frame_;
   bool in_frame_ = false;
   size_t got_ = 0, skip_ = 0;  // payload bytes read; padding to skip after the last payload
-  uint8_t words_[kMostWords];
+  uint8_t words_[kMostControl];
 
   // Going out: `out_`, then the body of a load and its padding, then `later_`.
   std::vector<uint8_t> out_, later_;

@@ -21,7 +21,7 @@ RACES = ("-O1", "-fsanitize=thread")
     "sanitizers", [pytest.param(MEMORY, id="memory"), pytest.param(RACES, id="races", marks=pytest.mark.slow)]
 )
 def test_broken_connections(tmp_path: Path, sanitizers: tuple[str, ...]) -> None:
-    sources = [*sorted(SOURCES.glob("*.cc")), HERE / "traffic.cc"]
+    sources = [*sorted(SOURCES.glob("*.cc")), *sorted(SOURCES.glob("rdma/*.cc")), HERE / "traffic.cc"]
     options = (*sanitizers, "-rdynamic", f"-I{SOURCES}", "-lpthread", "-ldl")
     program = compile_cc(sources, tmp_path / "traffic", *options)
     # Without random addresses: the race detector of gcc 12 can't place its memory among them.

@@ -1,0 +1,27 @@
+// Addresses on InfiniBand and RoCE.
+#pragma once
+
+#include <optional>
+
+#include "ports.h"
+#include "verbs.h"
+
+namespace cwsnap::rdma {
+
+// What a peer needs to know of a port. It travels in the slow path's messages.
+struct PortAddress {
+  verbs::Gid gid;
+  uint16_t lid;
+  uint8_t gid_index, mtu, ethernet, needs_grh, unused[2];
+};
+
+// The port's address now; nothing if it is down or has none. A GID's index moves when a link flaps, so call it for
+// every path. `gid_hint`: the index of the last time, or -1; it saves reading the whole table.
+std::optional<PortAddress> find_address(verbs::Context* context, const Port& port, const Options& options,
+                                        int gid_hint);
+
+// The way from our port to a peer's. `traffic_class`: the communicator's, or -1.
+verbs::AddressVector route(const Port& port, const PortAddress& own, const PortAddress& peer, const Options& options,
+                           int traffic_class);
+
+}  // namespace cwsnap::rdma

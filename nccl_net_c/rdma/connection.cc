@@ -1,0 +1,183 @@
+#include "connection.h"
+
+#include <algorithm>
+#include <cstring>
+#include <utility>
+
+namespace cwsnap::rdma {
+namespace {
+
+// ms. The peer's goodbye may overtake the completion of its last message.
+constexpr int64_t kLastCompletions = 40;
+
+}  // namespace
+
+Connection::Connection(Transport& transport, Comm& control)
+    : transport(transport), control(control), home_(transport.shown[control.device]) {
+  uses_.push_back({home_});
+  for (const int backup : backups_of(home_, transport.ports, transport.options)) uses_.push_back({backup});
+  for (const RailUse& use : uses_) rails_ |= only(use.rail);
+  transport.add(this, rails_);
+  void* handle = nullptr;
+  if (const int result = register_memory(mailbox_.get(), sizeof(Mailbox), Memory::kOrdered, -1, 0, &handle))
+    error_ = result;
+  mailbox_memory_ = static_cast<Memory*>(handle);
+}
+
+Connection::~Connection() {
+  path_.reset();
+  transport.registry.remove(mailbox_memory_);
+  transport.remove(this, rails_);
+}
+
+int Connection::register_memory(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset,
+                                void** handle) {
+  RailSet refused = 0;
+  std::string why;
+  Memory* memory = transport.registry.add(data, size, kind, dmabuf, offset, rails_ & ~refused_, refused, why);
+  const std::string what = " can't register " + std::to_string(size) + " bytes: " + why;
+  if (!memory || (refused & only(home_))) {  // NCCL may try another way
+    warn(transport.ports[home_].name + what);
+    transport.registry.remove(memory);
+    return abi::kSystemError;
+  }
+  for (int rail = 0; rail < kMostRails; ++rail)
+    if (refused & only(rail))
+      warn(transport.ports[rail].name + " is no backup for " + transport.ports[home_].name + ": it" + what);
+  refused_ |= refused;
+  *handle = memory;
+  return abi::kSuccess;
+}
+
+bool Connection::may_use(int rail) const {
+  return rail < kMostRails && (rails_ & ~refused_ & only(rail)) && transport.rails[rail]->usable();
+}
+
+const char* Connection::fault() const {
+  if (!path_) return "closed";
+  if (!path_->rail.up) return "no carrier";
+  return broken_ || (refused_ & only(path_->rail.number)) ? "error" : nullptr;
+}
+
+void Connection::note_broken() {
+  if (!broken_.exchange(true)) transport.hurry();
+}
+
+void Connection::replace_path(std::unique_ptr<Path> next) {
+  if (path_) fence();
+  account(now_ms());
+  path_ = std::move(next);
+  outstanding_ = 0;
+  broken_ = false;
+  waiting_since_ = now_ms();
+  if (path_) note_event(path_->rail, "in use", false);
+}
+
+void Connection::leave(const Rail& rail) {
+  if (!path_ || &path_->rail != &rail) return;
+  note_event(rail, rail.fatal ? "device failed" : "closed", rail.fatal);
+  const std::lock_guard inside(gate_);
+  replace_path(nullptr);
+}
+
+void Connection::wake() { waiting_since_ = fail_at_ = now_ms(); }
+
+// -- Watching the path ------------------------------------------------------------------------------
+
+bool Connection::tick(int64_t now, int64_t missed) {
+  if (error()) return false;
+  if (coming_error_) {
+    if (now < fail_at_) return false;
+    const std::lock_guard inside(gate_);
+    for (const RailUse& use : uses_) leave(*transport.rails[use.rail]);
+    error_.store(coming_error_, std::memory_order_release);
+    return false;
+  }
+  waiting_since_ = std::min(now, waiting_since_ + missed);
+  account(now);
+  // The fast path reads no clock, so a sender's waits are sampled.
+  const int64_t at = now_us(), before = std::exchange(sampled_at_, at);
+  if (path_ && outstanding_ && before && !missed && control.role()[0] == 's')
+    use_of(path_->rail).waits.add(before, at, std::exchange(unsampled_bytes_, 0));
+  return on_tick(now);
+}
+
+void Connection::account(int64_t now) {
+  const uint64_t completions = completions_, bytes = bytes_;
+  if (completions != seen_completions_) progressed_at_ = now;
+  if (completions != seen_completions_ || !outstanding_) waiting_since_ = now;
+  if (path_) use_of(path_->rail).bytes += bytes - seen_bytes_;
+  unsampled_bytes_ += bytes - seen_bytes_;
+  seen_completions_ = completions;
+  seen_bytes_ = bytes;
+}
+
+int64_t Connection::silence(int64_t now) {
+  if (path_ && now - waiting_since_ >= transport.settings.suspect_ms / 2) {  // NCCL may not be calling us
+    const std::lock_guard inside(gate_);
+    poll();
+    account(now);
+  }
+  return now - waiting_since_;
+}
+
+// -- The control connection -------------------------------------------------------------------------
+
+void Connection::control_arrived(const uint8_t* bytes, size_t size) {
+  Notice notice{};
+  if (size != sizeof notice) return give_up("the peer uses another version of the RDMA transport", abi::kInvalidUsage);
+  std::memcpy(&notice, bytes, size);
+  if (error() || coming_error_) return;
+  on_notice(notice);
+  transport.hurry();
+}
+
+void Connection::control_failed(int result) {
+  if (coming_error_) return;
+  coming_error_ = result;
+  fail_at_ = now_ms() + kLastCompletions;
+}
+
+void Connection::give_up(const std::string& why, int result) {
+  warn(why);
+  control.bye();
+  control.fail(result);
+}
+
+// -- For `links` ------------------------------------------------------------------------------------
+
+Connection::RailUse& Connection::use_of(const Rail& rail) {
+  return *std::find_if(uses_.begin(), uses_.end(), [&](const RailUse& use) { return use.rail == rail.number; });
+}
+
+void Connection::note_event(const Rail& rail, const std::string& what, bool failure) {
+  RailUse& use = use_of(rail);
+  use.failures += failure;
+  use.last_event = what;
+  use.last_event_at = now_ms();
+  info(rail.port.name + " to the peer of " + std::to_string(control.id) + ": " + what);
+}
+
+std::string Connection::describe_lanes() const {
+  std::string text;
+  for (const RailUse& use : uses_) {
+    const Rail& rail = *transport.rails[use.rail];
+    const bool in_use = path_ && &path_->rail == &rail;
+    const char* state = in_use && !fault() ? "up" : rail.disabled ? "disabled" : may_use(use.rail) && !in_use ? "standby" : "down";
+    text += std::string(text.empty() ? "" : ",") + "{\"lane\":" + std::to_string(&use - uses_.data()) + ",\"nic\":\"" +
+            rail.port.name + "\",\"state\":\"" + state +
+            "\",\"bytes\":" + std::to_string(use.bytes + (in_use ? bytes_ - seen_bytes_ : 0)) +
+            ",\"rtt_us\":0,\"failures\":" + std::to_string(use.failures) + ",\"last_event\":\"" + use.last_event +
+            "\",\"last_event_s\":" + std::to_string(use.last_event_at ? (now_ms() - use.last_event_at) / 1000 : -1) + "}";
+  }
+  return text;
+}
+
+void Connection::describe_waits(int64_t since, std::string& lanes) const {
+  for (const RailUse& use : uses_)
+    lanes += std::string(lanes.empty() ? "" : ",") + "{\"id\":\"" + std::to_string(control.id) + "/" +
+             std::to_string(use.rail) + "\",\"role\":\"" + control.role() + "\",\"nic\":\"" +
+             transport.rails[use.rail]->port.name + "\"," + use.waits.describe(since) + "}";
+}
+
+}  // namespace cwsnap::rdma

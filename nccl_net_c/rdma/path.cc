@@ -1,0 +1,107 @@
+#include "path.h"
+
+#include <algorithm>
+#include <chrono>
+#include <thread>
+
+#include "../auth.h"
+
+namespace cwsnap::rdma {
+namespace {
+
+constexpr int64_t kDrainPatience = 100;  // ms; a living NIC needs microseconds
+constexpr uint8_t kRnrPause = 12;        // 0.64 ms
+constexpr uint8_t kForEver = 7;
+
+}  // namespace
+
+std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape, uint64_t id, const Memory& mailbox,
+                                 int traffic_class) {
+  const auto& ibv = verbs::library();
+  if (!rail.context || rail.fatal || !mailbox.on[rail.number]) return nullptr;
+  const auto address = rail.address(options);
+  if (!address) return nullptr;
+  std::unique_ptr<Path> path(new Path(rail, options, id));
+  Endpoint& own = path->own;
+  own = {*address, mailbox.address, mailbox.on[rail.number]->rkey, 0, 0, {}, traffic_class};
+  path->mailbox_key_ = mailbox.on[rail.number]->lkey;
+  fill_random(&own.psn, 3);  // queue pair numbers are reused, and a late packet must not fit the next one
+  // After an error, every request comes back.
+  const int completions = static_cast<int>(shape.queue_pairs * (shape.sends + shape.receives));
+  if (!(path->cq_ = ibv.create_cq(rail.context, completions, nullptr, nullptr, 0))) return nullptr;
+  while (own.count < shape.queue_pairs) {
+    verbs::QpInitAttr wanted{
+        nullptr, path->cq_, path->cq_, nullptr, {shape.sends, shape.receives, 1, 1, 0}, verbs::kReliableConnection, 0};
+    verbs::Qp* made = ibv.create_qp(rail.pd, &wanted);
+    if (!made) return nullptr;
+    path->queue_pairs_[own.count] = made;
+    own.queue_pairs[own.count++] = made->qp_num;
+    verbs::QpAttr first{};
+    first.qp_state = verbs::kInit;
+    first.pkey_index = static_cast<uint16_t>(options.pkey_index);
+    first.port_num = rail.port.number;
+    first.qp_access_flags = verbs::kRemoteWrite | verbs::kRemoteRead;
+    if (ibv.modify_qp(made, &first, verbs::kState | verbs::kPkeyIndex | verbs::kPort | verbs::kAccessFlags))
+      return nullptr;
+  }
+  return path;
+}
+
+bool Path::connect(const Endpoint& to) {
+  using namespace verbs;
+  if (to.count != own.count || to.address.ethernet != own.address.ethernet) return false;
+  peer = to;
+  QpAttr facts{};
+  facts.path_mtu = std::min(own.address.mtu, peer.address.mtu);
+  facts.ah_attr = route(rail.port, own.address, peer.address, options_, own.traffic_class);
+  facts.rq_psn = peer.psn;
+  facts.sq_psn = own.psn;
+  facts.max_rd_atomic = facts.max_dest_rd_atomic = 1;
+  facts.min_rnr_timer = kRnrPause;
+  facts.rnr_retry = kForEver;
+  facts.timeout = static_cast<uint8_t>(options_.timeout);
+  facts.retry_cnt = static_cast<uint8_t>(options_.retries);
+  for (uint32_t i = 0; i < own.count; ++i) {
+    const auto move_to = [&](QpState state, int mask) {
+      facts.qp_state = state;
+      return !library().modify_qp(queue_pairs_[i], &facts, kState | mask);
+    };
+    facts.dest_qp_num = peer.queue_pairs[i];
+    if (!move_to(kReadyToReceive, kAddressVector | kPathMtu | kPeerQp | kReceivePsn | kMostPeerReads | kRnrTimer) ||
+        !move_to(kReadyToSend, kTimeout | kRetryCount | kRnrRetry | kSendPsn | kMostReads))
+      return false;
+  }
+  return true;
+}
+
+// A receive that is posted in the error state comes back after all earlier ones. Destroying the queue pair sooner
+// could discard the completion of a message whose buffer the sender has already reused.
+void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
+  int markers = 0;
+  for (uint32_t i = 0; i < own.count; ++i) {
+    verbs::QpAttr failed{};
+    failed.qp_state = verbs::kError;
+    markers += !verbs::library().modify_qp(queue_pairs_[i], &failed, verbs::kState) && expect(i, kWorkMarker);
+  }
+  const int64_t deadline = now_ms() + kDrainPatience;
+  for (verbs::Completion found;;) {
+    const bool late = now_ms() > deadline;  // before the last poll, or a stall of ours would count
+    if (poll(&found, 1) == 1) {
+      markers -= found.wr_id == kWorkMarker;
+      if (!found.status) take(found);
+    } else if (!markers || late || rail.fatal) {
+      return;
+    } else {
+      std::this_thread::sleep_for(std::chrono::microseconds(20));
+    }
+  }
+}
+
+Path::~Path() {
+  const auto& ibv = verbs::library();
+  // A queue pair that can't be destroyed might still write. Closing its device ends that.
+  for (uint32_t i = 0; i < own.count; ++i) rail.fatal |= ibv.destroy_qp(queue_pairs_[i]) != 0;
+  if (cq_) ibv.destroy_cq(cq_);
+}
+
+}  // namespace cwsnap::rdma

@@ -1,0 +1,60 @@
+#include "rail.h"
+
+#include <fcntl.h>
+#include <sys/epoll.h>
+
+namespace cwsnap::rdma {
+
+bool Rail::open() {
+  const auto& ibv = verbs::library();
+  int count = 0;
+  verbs::Device** all = ibv.get_device_list(&count);
+  for (int i = 0; all && i < count; ++i)
+    if (port.device == all[i]->name) context = ibv.open_device(all[i]);
+  if (all) ibv.free_device_list(all);
+  if (!context) return false;
+  fcntl(context->async_fd, F_SETFL, fcntl(context->async_fd, F_GETFL) | O_NONBLOCK);
+  loop_.watch(context->async_fd, EPOLLIN, this);
+  Loop::close_in_children(context->cmd_fd, true);
+  verbs::PortAttr facts{};
+  if (ibv.query_port(context, port.number, &facts) || !(pd = ibv.alloc_pd(context))) {
+    close();
+    return false;
+  }
+  up = facts.state == verbs::kPortActive;
+  return true;
+}
+
+void Rail::close() {
+  if (!context) return;
+  const auto& ibv = verbs::library();
+  loop_.unwatch(context->async_fd);
+  Loop::close_in_children(context->cmd_fd, false);
+  if (pd) ibv.dealloc_pd(pd);
+  ibv.close_device(context);
+  context = nullptr;
+  pd = nullptr;
+  fatal = false;
+}
+
+std::optional<PortAddress> Rail::address(const Options& options) {
+  const auto found = find_address(context, port, options, gid_hint_);
+  if (found) gid_hint_ = found->gid_index;
+  return found;
+}
+
+void Rail::ready(uint32_t events) {
+  if (!context) return;  // closed in the same round
+  const auto& ibv = verbs::library();
+  for (verbs::AsyncEvent event; !ibv.get_async_event(context, &event);) {
+    const int type = event.event_type;
+    fatal |= type == verbs::kDeviceFatal;
+    if ((type == verbs::kPortUp || type == verbs::kPortDown) && event.port_num == port.number)
+      up = type == verbs::kPortUp;
+    ibv.ack_async_event(&event);
+  }
+  fatal |= (events & (EPOLLERR | EPOLLHUP)) != 0;  // the device was removed
+  changed_();
+}
+
+}  // namespace cwsnap::rdma

@@ -1,0 +1,93 @@
+#include "registry.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+namespace cwsnap::rdma {
+
+bool Registry::enter(Memory& memory, const Rail& rail, int dmabuf) const {
+  const auto& ibv = verbs::library();
+  const bool relaxed = options_.relaxed_ordering && ibv.reg_mr_iova2 && memory.kind != Memory::kOrdered;
+  const unsigned access =
+      verbs::kLocalWrite | verbs::kRemoteWrite | verbs::kRemoteRead | (relaxed ? verbs::kRelaxedOrdering : 0u);
+  void* data = reinterpret_cast<void*>(memory.address);
+  verbs::Region*& region = memory.on[rail.number];
+  if (region) return true;
+  if (dmabuf >= 0)
+    region = ibv.reg_dmabuf_mr(rail.pd, memory.offset, memory.size, memory.address, dmabuf, access);
+  else if (relaxed)
+    region = ibv.reg_mr_iova2(rail.pd, data, memory.size, memory.address, access);
+  else
+    region = ibv.reg_mr(rail.pd, data, memory.size, access);
+  return region != nullptr;
+}
+
+Memory* Registry::add(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset, RailSet rails,
+                      RailSet& refused, std::string& why) {
+  const auto page = static_cast<uintptr_t>(sysconf(_SC_PAGESIZE));
+  const uintptr_t begin = reinterpret_cast<uintptr_t>(data) & -page;
+  const uintptr_t end = (reinterpret_cast<uintptr_t>(data) + std::max<size_t>(size, 1) + page - 1) & -page;
+  const std::lock_guard lock(mutex_);
+  auto memory = std::find_if(all_.begin(), all_.end(), [&](const Memory& one) {
+    return one.address == begin && one.size == end - begin && one.kind == kind && (one.dmabuf < 0) == (dmabuf < 0);
+  });
+  if (memory == all_.end()) {
+    const int copy = dmabuf < 0 ? -1 : fcntl(dmabuf, F_DUPFD_CLOEXEC, 0);
+    if (dmabuf >= 0 && copy < 0) {
+      why = std::strerror(errno);
+      return nullptr;
+    }
+    Loop::close_in_children(copy, true);
+    memory = all_.insert(all_.end(), {begin, end - begin, kind, copy, offset});
+  }
+  ++memory->users;
+  for (const auto& rail : rails_) {
+    if (!(rails & only(rail->number))) continue;
+    if (!rail->pd || enter(*memory, *rail, memory->dmabuf)) {
+      memory->wanted |= only(rail->number);
+    } else {
+      refused |= only(rail->number);
+      why = std::strerror(errno) + std::string(errno == ENOMEM ? "; is `ulimit -l` unlimited?" : "");
+    }
+  }
+  return &*memory;
+}
+
+void Registry::remove(Memory* memory) {
+  const std::lock_guard lock(mutex_);
+  if (!memory || --memory->users) return;
+  for (verbs::Region* region : memory->on)
+    if (region) verbs::library().dereg_mr(region);
+  Loop::close_in_children(memory->dmabuf, false);
+  if (memory->dmabuf >= 0) ::close(memory->dmabuf);
+  all_.remove_if([&](const Memory& one) { return &one == memory; });
+}
+
+bool Registry::open(Rail& rail) {
+  const std::lock_guard lock(mutex_);
+  if (!rail.open()) return false;
+  for (Memory& memory : all_) {
+    if (!(memory.wanted & only(rail.number)) || enter(memory, rail, memory.dmabuf)) continue;
+    close_locked(rail);
+    return false;
+  }
+  return true;
+}
+
+void Registry::close(Rail& rail) {
+  const std::lock_guard lock(mutex_);
+  close_locked(rail);
+}
+
+void Registry::close_locked(Rail& rail) {
+  for (Memory& memory : all_)
+    if (auto* region = std::exchange(memory.on[rail.number], nullptr)) verbs::library().dereg_mr(region);
+  rail.close();
+}
+
+}  // namespace cwsnap::rdma

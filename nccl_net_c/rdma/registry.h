@@ -1,0 +1,54 @@
+// Registered memory. A key holds for one NIC only, so a buffer is registered on every rail that may carry it.
+#pragma once
+
+#include <list>
+#include <memory>
+#include <mutex>
+
+#include "rail.h"
+
+namespace cwsnap::rdma {
+
+using Rails = std::vector<std::unique_ptr<Rail>>;
+
+// What NCCL's `regMr` returns.
+struct Memory {
+  enum Kind { kHost, kGpu, kOrdered };  // kOrdered: host memory whose writes the CPU polls for
+
+  uintptr_t address;
+  size_t size;
+  Kind kind;
+  int dmabuf = -1;  // our own copy: NCCL closes its descriptor at once, and a rail may be opened later
+  uint64_t offset = 0;
+  int users = 0;
+  RailSet wanted = 0;
+  // Null while that rail is closed, or if it has refused. An entry changes only while no path uses it.
+  std::array<verbs::Region*, kMostRails> on{};
+};
+
+// The process's registrations, shared by its connections. Any thread may call it.
+class Registry {
+ public:
+  Registry(const Rails& rails, const Options& options) : rails_(rails), options_(options) {}
+
+  // Register a buffer, or find a registration that covers it. `refused` gets the open rails of `rails` that can't
+  // register it, and `why` the reason. `dmabuf`: -1 for none.
+  Memory* add(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset, RailSet rails,
+              RailSet& refused, std::string& why);
+  void remove(Memory* memory);
+
+  // From the loop's thread. Open a rail and register all that is meant for it; false if that fails.
+  bool open(Rail& rail);
+  void close(Rail& rail);
+
+ private:
+  bool enter(Memory& memory, const Rail& rail, int dmabuf) const;
+  void close_locked(Rail& rail);
+
+  const Rails& rails_;
+  const Options& options_;
+  std::mutex mutex_;
+  std::list<Memory> all_;
+};
+
+}  // namespace cwsnap::rdma

@@ -1,0 +1,62 @@
+// The RDMA transport's state in one process: rails, registered memory, and the timer of the slow path.
+#pragma once
+
+#include <set>
+
+#include "../settings.h"
+#include "registry.h"
+
+namespace cwsnap::rdma {
+
+class Connection;
+
+// What the process's connections have last seen of one of our rails with one of a peer's. Only a hint: their peers
+// differ.
+struct Verdict {
+  int64_t failed_at = 0, worked_at = 0;
+};
+
+// All but the constructor, `shown` and `registry` belong to the loop's thread.
+class Transport : public Watcher {
+ public:
+  // Throws std::runtime_error with a message for the user.
+  Transport(Loop& loop, const Settings& settings);
+
+  // A rail is open only while it has users, so that a process without communicators can be dumped.
+  void add(Connection* connection, RailSet rails);
+  void remove(Connection* connection, RailSet rails);
+  void rest();
+  void resume();
+  // Throws std::runtime_error if there is no such rail.
+  void set_disabled(const std::string& name, bool disabled);
+  // Run the slow path now, and not only at the next tick. From any thread.
+  void hurry();
+  // Whether a connection that has lost its path should try all others at once. One does, for all.
+  bool may_try_all(int64_t now);
+  bool reaches_gpus(const Rail& rail) const { return peer_memory || rail.port.dmabuf; }
+  std::string describe() const;  // the members of a JSON list
+  void ready(uint32_t events) override;
+
+  const Settings& settings;
+  const Options options;
+  Rails rails;
+  std::vector<Port> ports;      // as at the start; NCCL keeps pointers into them
+  std::vector<int> shown;       // the rail of each of NCCL's devices
+  const bool peer_memory = has_peer_memory();
+  Registry registry{rails, options};
+  Verdict verdicts[kMostRails][kMostRails];
+  std::array<unsigned, kMostRails> homed{};  // how many senders each rail has been the home of
+
+ private:
+  void tick();
+  void open_rails(int64_t now);
+  void set_timer(int64_t us);
+
+  Loop& loop_;
+  std::set<Connection*> connections_;
+  int timer_ = -1;
+  int64_t ticked_at_ = 0, tried_all_at_ = 0;
+  bool resting_ = false;
+};
+
+}  // namespace cwsnap::rdma

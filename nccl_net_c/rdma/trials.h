@@ -1,0 +1,66 @@
+// A sender's search for a path: which pairs of rails it tries, and which one wins.
+#pragma once
+
+#include "path.h"
+#include "transport.h"
+
+namespace cwsnap::rdma {
+
+// Belongs to the loop's thread. A trial is a path on which nothing but probes has been sent.
+class Trials {
+ public:
+  struct Candidate {
+    int own, peer;  // rails
+    int preference;
+    int strikes = 0;  // recent failures as the connection's path
+    int64_t struck_at = 0;
+
+    enum State { kNone, kAsked, kProbing, kGood } state = kNone;
+    std::unique_ptr<Path> path{};
+    int64_t probed_at = 0, good_since = 0, retry_at = 0;
+    uint32_t probes = 0;  // under way
+    int failures = 0;     // in this search
+  };
+
+  // What trials need of their connection.
+  class Owner {
+   public:
+    virtual std::unique_ptr<Path> make_path(int rail) = 0;  // null if the rail can't be used
+    virtual bool can_try(int rail) const = 0;
+    virtual void tell(const Notice& notice) = 0;
+
+   protected:
+    ~Owner() = default;
+  };
+
+  Trials(Transport& transport, Owner& owner) : transport_(transport), owner_(owner) {}
+
+  // `own`: our rails, home first and then by distance.
+  void plan(const std::vector<int>& own, int peer_home, RailSet peer_rails);
+  bool planned() const { return !candidates_.empty(); }
+  Candidate& home() { return candidates_.front(); }
+
+  // Go on looking for any path; the winner once there is one. `after_failure`: else home gets more time.
+  Candidate* search(int64_t now, bool after_failure);
+  // Go on trying home; true once it has been good for `hold` ms.
+  bool home_is_back(int64_t now, int64_t hold);
+  // The connection's path over this pair has failed.
+  void strike(Candidate& candidate, int64_t now);
+  void answered(const Notice& notice, int64_t now);
+  // Drop all trials. `quietly`: the peer drops its own at the switch.
+  void end(bool quietly = false);
+  void leave(const Rail& rail);
+
+ private:
+  void advance(Candidate& candidate, int64_t now, int64_t pause);
+  void probe(Candidate& candidate, int64_t now);
+  void fail(Candidate& candidate, int64_t retry_at);
+  void drop(Candidate& candidate, bool quietly);
+
+  Transport& transport_;
+  Owner& owner_;
+  std::vector<Candidate> candidates_;
+  enum class Mode { kIdle, kOneByOne, kAllAtOnce, kHome } mode_ = Mode::kIdle;
+};
+
+}  // namespace cwsnap::rdma
