@@ -1,6 +1,6 @@
-// A child that is forked after CUDA has started gives up the GPU's device files, and the sockets and shared
-// memory of its parent's communicators. It can use none of them. A take has the driver and NCCL close them in
-// the parent, and would find them open in the child (docs/internals/nccl-library.md).
+// A child that is forked after CUDA has started gives up the GPU's device files, and the sockets, shared memory
+// and RDMA devices of its parent's communicators. It can use none of them. A take has the driver and NCCL close
+// them in the parent, and would find them open in the child (docs/internals/nccl-library.md).
 //
 // A fork may come from a signal handler or beside other threads. So there is no lock and no allocation here,
 // and system calls are made directly: libc's wrappers are cancellation points, and other libraries hook them.
@@ -28,7 +28,7 @@ namespace cwsnap::forks {
 namespace {
 
 // By name, as a take knows them: major numbers differ between machines.
-constexpr std::string_view kDevices = "/dev/nvidia";
+constexpr std::string_view kDevices = "/dev/nvidia", kRdmaDevices = "/dev/infiniband/uverbs";
 // It maps host memory, and /dev/nvidiaN the GPU's own (nvidia_mmap_helper in the driver's nv-mmap.c).
 constexpr std::string_view kControlDevice = "/dev/nvidiactl";
 // Reports show about 56 MiB for each GPU in use. Much more is the job's data, too much to copy for each child.
@@ -43,6 +43,11 @@ bool is_ranks_memory(std::string_view path) {
   constexpr std::string_view nccl = "/dev/shm/nccl-";
   return begins(path, "/dev/shm/cuda.shm.") ||
          (begins(path, nccl) && path.substr(0, path.find(" (deleted)")).size() == nccl.size() + 6);
+}
+
+// An RDMA device's file, its queue of events, and GPU memory that is exported for it (snapshot/gpu/rdma.py).
+bool is_rdma(std::string_view path) {
+  return begins(path, kRdmaDevices) || path == "anon_inode:[infinibandevent]" || begins(path, "/dmabuf:");
 }
 
 struct File {
@@ -96,6 +101,7 @@ bool is_parents(int fd, std::string_view target) {
     std::from_chars(target.data() + socket.size(), target.data() + target.size(), inode);
     return sockets::made_by_nccl(fd, inode);
   }
+  if (is_rdma(target)) return syscall(SYS_fcntl, fd, F_GETFD) == FD_CLOEXEC;
   if (!begins(target, kDevices)) return is_ranks_memory(target);
   // The driver's own are closed on exec. Any other is meant for a program that the child will start.
   struct stat about;
@@ -124,7 +130,7 @@ struct Mapping {
 template <typename Visit>
 void visit_if_parents(std::string_view line, Visit visit) {
   const std::string_view path = line.substr(std::min(line.find('/'), line.size()));
-  if (!begins(path, kDevices) && !is_ranks_memory(path)) return;
+  if (!begins(path, kDevices) && !begins(path, kRdmaDevices) && !is_ranks_memory(path)) return;
   uintptr_t start = 0, end = 0;
   const char* dash = std::from_chars(line.data(), path.data(), start, 16).ptr;
   const char* mode = std::from_chars(dash + 1, path.data(), end, 16).ptr + 1;

@@ -39,7 +39,13 @@ _SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
 """The exit codes of a verification or drill that mean that the snapshot itself is bad, as opposed to, say, an
 unreachable store.
 """
-_MACHINE_FAULTS = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
+_MACHINE_FAULTS = (
+    "no-room-for-drill",
+    "not-isolated",
+    "gpus-differ",
+    "rdma-devices-differ",
+    "rdma-ports-missing",
+)
 _RETENTION_TIMEOUT = timedelta(minutes=30)
 """The time limit for deleting the snapshots that a policy no longer keeps: one listing of the job's
 snapshots, plus one deletion for each expired one.

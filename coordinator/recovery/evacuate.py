@@ -32,7 +32,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 _RESTART_WOULD_FAIL = (
     *("busy", "container-stays", "restore-refused", "placement"),
-    *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ"),
+    *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ", "rdma-ports-missing"),
 )
 """The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
 spares, would fail too.

@@ -118,6 +118,7 @@ static void warn(bool off, const char *why)
 		"cw-snapshot: WARNING: %s: %s.\n"
 		"cw-snapshot: Fix: pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'  # or -cu12\n"
 		"cw-snapshot:      export NCCL_NET_PLUGIN=none NCCL_NET=IB\n"
+		"cw-snapshot: Or, with any NCCL, use our net plugin with CWSNAP_NET_TRANSPORT=rdma, and unset NCCL_IB_DISABLE.\n"
 		"cw-snapshot: To accept TCP: export NCCL_NET=Socket. See docs/guides/gpu.md.\n",
 		result, why);
 }

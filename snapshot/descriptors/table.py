@@ -11,6 +11,7 @@ import stat
 from dataclasses import dataclass
 
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature
 
 
@@ -141,7 +142,8 @@ RDMA = _refused(
     "uverbs",
     "RDMA device",
     "RDMA devices can't be dumped",
-    "use a TCP transport (NCCL_IB_DISABLE=1, UCX_TLS=tcp,self,sysv)",
+    "for NCCL, start the job with `run --gpu` as docs/guides/gpu.md says under InfiniBand; keep other "
+    "libraries on TCP (UCX_TLS=tcp,self,sysv)",
 )
 OTHER_DEVICE = _refused(
     "device-file", "any other device, tun among them", "an open device file can't be dumped", forcible=True
@@ -225,7 +227,7 @@ class DescriptorInfo:
 
 
 _BY_PREFIX = {
-    "/dev/infiniband/": RDMA,
+    **dict.fromkeys(rdma.OPEN_FILES, RDMA),
     "/dev/nvidia": NVIDIA,
     **dict.fromkeys(AmdBackend.devices, AMD),
     "/[aio]": AIO,

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 
+from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
@@ -22,7 +23,7 @@ KEEP_GPU_VARIABLE = "CWSNAP_FORK_KEEPS_GPU"
 that they inherit. By default our preloaded library closes them, since criu can't dump them.
 """
 
-_RELEASED_PATHS = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.")
+_RELEASED_PATHS = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.", *rdma.OPEN_FILES)
 _RELEASE_LIMIT = timedelta(seconds=5)
 """How long a newly forked child may take to close the GPU descriptors and mappings that it has inherited. It
 needs milliseconds, or tenths of a second if the driver's memory is not cached.

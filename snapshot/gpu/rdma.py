@@ -1,20 +1,28 @@
 """Finding the RDMA devices that a job has open, and those that a node or container offers.
 
-NCCL keeps a device's name, so a restored job needs the same names (docs/internals/verbs.md). Both are read
-through the job's own /dev and /sys: with SR-IOV each pod has other devices, which the agent may not see.
+NCCL's own transport keeps a device's name, so a restored job needs the same names (docs/internals/verbs.md).
+With our net plugin it needs only as many ports (docs/internals/nccl.md). All is read through the job's own
+/dev and /sys: with SR-IOV each pod has other devices, which the agent may not see.
 """
 
 from __future__ import annotations
 
 import re
 import stat
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypedDict
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
 
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
+OPEN_FILES = (f"{FILES}/", "anon_inode:[infinibandevent]")
+"""How /proc names what an open RDMA device consists of: its device file, and its queue of events."""
+DMABUF = "/dmabuf:"
+"""How /proc names a descriptor of GPU memory that was exported for registration with an RDMA device."""
+_MAX_PORTS = 255
 _FILE = re.compile(r"uverbs[0-9]{1,5}")
 _NAME = re.compile(rb"[!-~]{1,63}")
 """The pattern of a valid RDMA device name: up to 63 printable bytes, which is IB_DEVICE_NAME_MAX less the
@@ -22,16 +30,72 @@ final zero.
 """
 
 
+@dataclass(frozen=True, slots=True)
+class RdmaPort:
+    """One port of an RDMA device."""
+
+    device: str
+    number: int
+    link: str
+    """Its link layer: `InfiniBand` or `Ethernet`."""
+    active: bool
+
+    @property
+    def name(self) -> str:
+        """The name that our net plugin gives it as a rail."""
+        return self.device if self.number == 1 else f"{self.device}:{self.number}"
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.link}{'' if self.active else ', down'})"
+
+    def is_chosen_by(self, hca: str) -> bool:
+        """Return whether a value of NCCL_IB_HCA selects this port. That is a list of NAME or NAME:PORT, in
+        which a name is a prefix. A leading `^` inverts the list, and a leading `=` asks for whole names.
+        """
+        inverted, exact = hca.startswith("^"), hca.removeprefix("^").startswith("=")
+        entries = [entry.split(":") for entry in hca.lstrip("^=").split(",") if entry]
+        listed = any(
+            (self.device == name if exact else self.device.startswith(name))
+            and port[:1] in ([], [""], [str(self.number)])
+            for name, *port in entries
+        )
+        return not entries or listed != inverted
+
+
+class RailRequirement(TypedDict):
+    """What a process needs of a node if it uses our net plugin over RDMA. The plugin lists the node's ports
+    anew after a restore, so their names and addresses may differ.
+    """
+
+    hca: str
+    """The process's NCCL_IB_HCA."""
+    ports: int
+    """How many ports it used. NCCL keeps that number."""
+    active: int
+    """How many of those had a link."""
+    links: list[str]
+    """Their link layers."""
+
+
+def _read(path: str, root: Root) -> bytes:
+    """Return the short text in a file of sysfs; empty if it can't be read."""
+    with suppress(OSError), open_path(resolve(path, root), root) as held:
+        if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there
+            with held.path.open("rb") as text:
+                return text.read(65).strip()
+    return b""
+
+
+def _word(path: str, root: Root) -> str:
+    found = _NAME.fullmatch(_read(path, root))
+    return found[0].decode() if found else ""
+
+
 def _name(file: str, root: Root) -> str:
     """Return the name of the RDMA device, such as `mlx5_0`, behind a file /dev/infiniband/uverbsN; empty if
     unknown (Linux's Documentation/ABI/stable/sysfs-class-infiniband).
     """
-    with suppress(OSError), open_path(resolve(f"{CLASS}/{file}/ibdev", root), root) as held:
-        if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there
-            with held.path.open("rb") as text:
-                if name := _NAME.fullmatch(text.read(65).strip()):
-                    return name[0].decode()
-    return ""
+    return _word(f"{CLASS}/{file}/ibdev", root)
 
 
 def in_use(paths: Iterable[str], root: Root) -> list[str]:
@@ -53,3 +117,28 @@ def available(root: Root) -> list[str] | None:
         return None
     names = sorted(_name(file, root) for file in files)
     return None if "" in names else names
+
+
+def ports(root: Root) -> list[RdmaPort] | None:
+    """Return the ports of the RDMA devices that a job with this root folder can open; None if some are
+    unknown.
+    """
+    if (devices := available(root)) is None:
+        return None
+    found = []
+    for device in devices:
+        for number in range(1, _MAX_PORTS + 1):
+            folder = f"/sys/class/infiniband/{device}/ports/{number}"
+            if "/" in device or not (state := _read(f"{folder}/state", root)):
+                if number == 1:
+                    return None
+                break
+            found.append(RdmaPort(device, number, _word(f"{folder}/link_layer", root), state == b"4: ACTIVE"))
+    return found
+
+
+def rail_requirement(rails: Collection[str], hca: str, here: Iterable[RdmaPort]) -> RailRequirement:
+    """Return what a process needs of other nodes, given the names of its rails and this node's ports."""
+    used = [port for port in here if port.name in rails]
+    links = sorted({port.link for port in used})
+    return {"hca": hca, "ports": len(used), "active": sum(port.active for port in used), "links": links}

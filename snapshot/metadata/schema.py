@@ -201,6 +201,7 @@ _TREE: Shape = {
     },
     "job_gpus?": [_text],
     "rdma_devices?": [_text],
+    "rdma_rails?": [{"hca": _text, "ports": _id, "active": _id, "links": [_text]}],
     "*": lambda _: True,
 }
 

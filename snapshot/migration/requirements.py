@@ -126,7 +126,7 @@ def check_target(
 
 def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
     yield from check_gpus(required, root)[1]
-    if (names := required["rdma_devices"]) and rdma.available(root) is None:
+    if (names := required["rdma_devices"]) and "rdma_rails" not in required and rdma.available(root) is None:
         what = "the names of the destination's RDMA devices can't be read; without the job's, the job is lost"
         fix = f"compare them with {rdma.CLASS}/*/ibdev there"
         yield Finding("rdma-unchecked", Severity.WARNING, what, f"the job has {', '.join(names)}", fix)

@@ -67,10 +67,21 @@ class RdmaDevicesDifferError(RestoreRefusedError):
     """The job's RDMA devices are missing here, and NCCL keeps their names; nothing was started.
 
     Fix: choose a node where the job gets devices of these names. If each pod gets others, as with SR-IOV,
-    share the node's devices among its pods instead, or start the job with NCCL_IB_DISABLE=1.
+    share the node's devices among its pods instead, or start the job with our net plugin over RDMA
+    (docs/guides/gpu.md), which accepts other names.
     """
 
     code = "rdma-devices-differ"
+
+
+class RdmaPortsMissingError(RestoreRefusedError):
+    """The job's net plugin would find too few RDMA ports here, or none with a link; nothing was started.
+
+    Fix: choose a node where the job gets as many ports as it had, of the same link layer, and with names that
+    its NCCL_IB_HCA selects. `rdma link` lists a node's ports.
+    """
+
+    code = "rdma-ports-missing"
 
 
 class GpuDriverTooOldError(RestoreRefusedError):
@@ -130,6 +141,34 @@ def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
         raise RdmaDevicesDifferError(evidence=evidence)
 
 
+def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaPort] | None) -> list[Finding]:
+    """Check that a node with these ports suits processes that use our net plugin over RDMA. Return a warning
+    if fewer have a link than at the take, or if the ports are unknown.
+
+    :raises RdmaPortsMissingError: the ports are too few, or all down.
+    """
+    if here is None:
+        what = "this node's RDMA ports can't be read; if they are fewer than the job had, it may fail"
+        return [Finding("rdma-unchecked", Severity.WARNING, what, fix="compare `rdma link` on both nodes")]
+    found = []
+    for need in needs:
+        fitting = [p for p in here if p.is_chosen_by(need["hca"]) and p.link in (need["links"] or [p.link])]
+        active = sum(port.active for port in fitting)
+        evidence = [
+            f"the job had: {need['ports']} ports ({', '.join(need['links'])}), {need['active']} with a link"
+            + (f", chosen by NCCL_IB_HCA={need['hca'][:200]}" if need["hca"] else ""),
+            f"here: {', '.join(map(str, here)) or 'none'}",
+        ]
+        if len(fitting) < need["ports"] or not active:
+            raise RdmaPortsMissingError(evidence=evidence)
+        if active < need["active"]:
+            what = "fewer RDMA ports have a link than at the take; the job is slower until they have"
+            found.append(
+                Finding("rdma-ports-down", Severity.WARNING, what, "; ".join(evidence), "repair them")
+            )
+    return found
+
+
 def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str, str], list[Finding]]:
     """Check that a job with this root folder gets the GPUs, the driver and the RDMA devices that it needs.
     Return a map from each of its GPUs to the one that replaces it (empty for the same GPUs), and warnings.
@@ -143,8 +182,11 @@ def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str,
     if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
         raise GpusDifferError(evidence=divided)
     check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")))
-    _check_rdma_devices(metadata.get("rdma_devices", ()), root)
     found = []
+    if rails := metadata.get("rdma_rails"):
+        found += check_rails(rails, rdma.ports(root))
+    else:
+        _check_rdma_devices(metadata.get("rdma_devices", ()), root)
     if pairs:
         evidence = ", ".join(f"{old} -> {new}" for old, new in pairs.items() if old != new)
         found.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))

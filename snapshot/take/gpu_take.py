@@ -38,7 +38,8 @@ from cw_snapshot.snapshot.gpu.backend import (
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import check_no_overlap
-from cw_snapshot.snapshot.preflight.gpu import gpu_findings
+from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
@@ -96,6 +97,8 @@ class GpuTreeTake(TreeTake):
     """The GPUs that the job may open, with only the job's own memory counted as used."""
     _rdma: Sequence[str] = ()
     """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
+    _rails: Sequence[rdma.RailRequirement] = ()
+    """What the processes that use our net plugin over RDMA need of a node."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
     """For each GPU's UUID, the bytes that the job freed there when its GPU memory moved to the host. As much
@@ -109,9 +112,12 @@ class GpuTreeTake(TreeTake):
         if any(finding.code == FROZEN_CODE for finding in found):
             return found  # the helper that finds the job's GPUs would freeze too
         facts = forks.wait_for_forked_children(self.tree)
+        found = nccl_findings.without_closed_rdma(found, facts)
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
         if users := CudaBackend.find(facts):
             gpus = _gpus_of_job(users, CudaBackend.inventory())
+            self._rails = self._rail_requirements(users)
+            found += nccl_findings.check_rails(self._rails)
             running = gpu_inventory.contexts()
             self._gpus = gpu_inventory.attribute_to_job(gpus, running, users)
             self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
@@ -121,6 +127,12 @@ class GpuTreeTake(TreeTake):
             found += gpu_findings.findings(facts, self._gpus, rewritable, arenas=self.arena_gpus > 0)
             found += gpu_findings.check_non_cuda_processes(facts, without_cuda(users))
         return sorted(found, key=lambda finding: -finding.severity)
+
+    def _rail_requirements(self, pids: Sequence[int]) -> list[rdma.RailRequirement]:
+        users = [found for pid in pids if (found := plugin_control.rdma_rails(pid))]
+        ports = rdma.ports(self._root_dir) if users else None
+        needs = [rdma.rail_requirement(rails, hca, ports or ()) for rails, hca in users]
+        return [need for place, need in enumerate(needs) if need not in needs[:place]]
 
     def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
         """A hook for choosing where GPU memory goes. In this class it goes into the job's processes."""
@@ -141,7 +153,8 @@ class GpuTreeTake(TreeTake):
         """
         gpus = [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._gpus]
         found = {"gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu}, "job_gpus": list(self.bytes_by_gpu)}
-        return {**found, "rdma_devices": list(self._rdma)} if gpus else {}
+        rails = {"rdma_rails": list(self._rails)} if self._rails else {}
+        return {**found, "rdma_devices": list(self._rdma), **rails} if gpus else {}
 
     def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
         return CudaBackend(users, self._guard_log)
@@ -305,6 +318,8 @@ class GpuTreeTake(TreeTake):
             found["job_gpus"] = [gpu.uuid for gpu in self._gpus]
             if self._rdma:
                 found["rdma_devices"] = list(self._rdma)
+            if self._rails:  # older agents ignore it, and ask for the same names
+                found["rdma_rails"] = list(self._rails)
         return found
 
     def end(self) -> None:

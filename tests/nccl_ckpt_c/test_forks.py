@@ -188,3 +188,17 @@ def test_a_child_that_still_has_the_control_socket_is_no_rank(lone: Rank) -> Non
         assert NcclRanks([lone.process.pid, child]).pids == [lone.process.pid]
     finally:
         lone("sleeper.kill(); sleeper.wait()")
+
+
+def test_a_child_gives_up_rdma_devices(process: Process) -> None:
+    """In a /dev of its own, where a regular file plays the device."""
+    rank = process()
+    assert rank("ctypes.CDLL(None).unshare(0x20000)") == 0  # CLONE_NEWNS
+    rank("subprocess.check_call(['/bin/mount', '--make-rprivate', '/'], env={})")
+    script = "mount -t tmpfs own /dev && mknod /dev/null c 1 3 && mkdir /dev/infiniband"
+    rank(f"subprocess.check_call(['/bin/sh', '-ec', {script!r}], env={{'PATH': '/usr/bin:/bin'}})")
+    device = "/dev/infiniband/uverbs0"
+    rank(f"fd = os.open('{device}', os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 4096)")
+    rank("doorbell = mmap.mmap(fd, 0); 0")
+    assert changed(rank)[device] == {"/dev/null"}
+    assert device in rank("mapped()") and device not in in_child(rank, "mapped()")

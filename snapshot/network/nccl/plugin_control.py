@@ -114,6 +114,21 @@ def request(
     return answer
 
 
+def rdma_rails(pid: int) -> tuple[list[str], str] | None:
+    """Return the names of the rails of our net plugin in a process, and the NCCL_IB_HCA that chose them; None
+    if the process does not use the plugin's RDMA transport.
+
+    :raises PluginSilentError: the plugin does not answer.
+    """
+    answer = request(pid, "stats")
+    if answer is None or answer.get("transport") != "rdma":
+        return None
+    try:
+        return [str(rail["nic"]) for rail in answer["nics"]], str(answer["hca"]).replace("\0", "")
+    except (KeyError, TypeError):
+        raise PluginSilentError(pid=pid, why="its answer does not list its rails") from None
+
+
 def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -> dict[str, Any]:
     namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:

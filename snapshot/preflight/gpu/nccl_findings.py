@@ -9,16 +9,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu import forks
+from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_settings
 from cw_snapshot.snapshot.preflight.job import socket_findings
 
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
 _CONNECTIONS = "too-many-connections"
-_STAYING_THREADS = ("NCCL BootstrapR", "NCCL IbAsync")
+_RDMA = "uverbs"
+_IB_THREAD = "NCCL IbAsync"
+_STAYING_THREADS = ("NCCL BootstrapR", _IB_THREAD)
 """The names of NCCL's threads that may still run after all communicators are destroyed, without preventing a
 take. One waits for ranks to join a new communicator (NCCL's bootstrap.cc). The other waits for an RDMA
 device's events (transport/net_ib); our stand-in for libibverbs keeps it away from the real device.
@@ -33,11 +37,16 @@ _LEFTOVERS = {
         "GPU memory or events are shared outside NCCL",
         "turn off custom all-reduce and symmetric memory, and pass no CUDA tensors to other processes",
     ),
-    "/dev/infiniband/": (
-        "uverbs",
+    rdma.OPEN_FILES[0]: (
+        _RDMA,
         "an RDMA device is still open",
         "start the job with `run --gpu` and without NCCL_IB_DISABLE=0; keep other libraries on TCP "
         "(UCX_TLS=tcp,self,sysv)",
+    ),
+    rdma.DMABUF: (
+        _RDMA,
+        "GPU memory is still exported as a dma-buf",
+        "keep other libraries than NCCL on TCP",
     ),
 }
 
@@ -46,12 +55,13 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     """Return a tree's preflight findings without those that destroying its NCCL communicators will resolve,
     and with the refusals that our NCCL wrapper, libcwnccl.so, reports.
     """
-    going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
+    closing, beside = _rdma_users(findings, statuses)
+    going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({_RDMA} if s["pid"] in closing else set()) for s in statuses}
 
     def goes(finding: Finding) -> bool:
-        pid = re.match(r"pid (\d+)", finding.evidence)
-        mine = going.get(int(pid[1]), ()) if pid else ()
-        return finding.code in mine or (finding.code == _CONNECTIONS and bool(statuses))
+        mine = going.get(_pid_of(finding), ())
+        code = _RDMA if _is_about_rdma(finding) else finding.code
+        return code in mine or (code == _CONNECTIONS and bool(statuses))
 
     what = "the job uses a part of NCCL that can't be recreated"
     fix = (
@@ -63,7 +73,50 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
         for s in statuses
         for name in s["refusals"]
     ]
-    return [*refused, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+    return [*refused, *beside, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+
+
+def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo]) -> list[Finding]:
+    """Return the findings without those about RDMA in processes that, according to the later `facts`, have
+    closed their devices. A child that has just been forked holds its parent's for a moment.
+    """
+    paths = (*rdma.OPEN_FILES, rdma.DMABUF)
+    holders = {one.member.pid for one in facts if any(name.startswith(paths) for name in one.files)}
+    return [one for one in findings if not _is_about_rdma(one) or _pid_of(one) in holders]
+
+
+def _is_about_rdma(finding: Finding) -> bool:
+    return finding.code == _RDMA or finding.evidence.endswith(f" -> {rdma.DMABUF}")
+
+
+def _pid_of(finding: Finding) -> int:
+    found = re.match(r"pid (\d+)", finding.evidence)
+    return int(found[1]) if found else 0
+
+
+def _rdma_users(
+    findings: Sequence[Finding], statuses: Sequence[NcclStatus]
+) -> tuple[set[int], list[Finding]]:
+    """Return the pids of the ranks whose RDMA devices our verbs library or our net plugin will close, and a
+    refusal for each in which NCCL has also opened them itself, beside the plugin. It never closes those.
+    """
+    closing = {s["pid"] for s in statuses if s["verbs"]}
+    others = {_pid_of(one) for one in findings if one.code == _RDMA} & {s["pid"] for s in statuses} - closing
+    with_plugin = sorted(pid for pid in others if plugin_control.rdma_rails(pid))
+    what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
+    fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
+    return closing.union(with_plugin), [
+        Finding(_RDMA, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix)
+        for pid in with_plugin
+        if any(name.startswith(_IB_THREAD) for name in _thread_names(pid))
+    ]
+
+
+def _thread_names(pid: int) -> Iterator[str]:
+    with suppress(procfs.ProcessGoneError):  # such as a data loader's worker at the end of an epoch
+        for tid in procfs.thread_ids(pid):
+            with suppress(procfs.ProcessGoneError):
+                yield procfs.read_stat(tid).comm
 
 
 def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
@@ -81,6 +134,14 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
         yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
 
 
+def check_rails(needs: Sequence[rdma.RailRequirement]) -> Iterator[Finding]:
+    """Yield a refusal if no RDMA port that our net plugin uses in some process has a link."""
+    if dead := [need for need in needs if need["ports"] and not need["active"]]:
+        what = "no RDMA port of the job has a link, so NCCL could not connect its ranks after the take"
+        fix = "repair a link; to restore elsewhere instead, use `take --stop --force`"
+        yield Finding("rdma-ports-down", Severity.REFUSAL, what, f"{dead[0]['ports']} ports are down", fix)
+
+
 def after_teardown(tree: Tree) -> list[Finding]:
     """Check a tree after its NCCL communicators were destroyed for a take. Return a refusal for each NCCL
     thread, shared memory file or RDMA device that is still in use, and if too many TCP connections remain for
@@ -96,16 +157,9 @@ def after_teardown(tree: Tree) -> list[Finding]:
                 for start, (code, what, fix) in _LEFTOVERS.items()
                 if name.startswith(start)
             ]
-        threads: list[int] = []
-        with suppress(procfs.ProcessGoneError):  # such as a data loader's worker at the end of an epoch
-            threads = procfs.thread_ids(one.member.pid)
-        for tid in threads:
-            with suppress(procfs.ProcessGoneError):
-                name = procfs.read_stat(tid).comm
-                if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
-                    what = "a thread of NCCL still runs"
-                    fix = (
-                        "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _BYPASS_FIX
-                    )
-                    found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
+        for name in _thread_names(one.member.pid):
+            if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
+                what = "a thread of NCCL still runs"
+                fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _BYPASS_FIX
+                found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
     return found

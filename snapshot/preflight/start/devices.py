@@ -1,5 +1,6 @@
-"""Checks that the way a job is started suits its devices. It warns if the job has GPUs but no `--gpu`, and if
-`--gpu` may make NCCL use TCP although RDMA devices are there.
+"""Checks that the way a job is started suits its devices. It warns if the job has GPUs but no `--gpu`, if
+`--gpu` may make NCCL use TCP although RDMA devices are there, and if our net plugin's RDMA transport is
+chosen but may not be used.
 
 Whether NCCL may use InfiniBand is decided when it creates its first communicator
 (nccl_ckpt_c/verbs/choice.c), from the NCCL version that the job has loaded by then. So at the start we can
@@ -27,9 +28,11 @@ _OUR_VALUES = (NEEDED[_IB_DISABLE], "00")
 "00", which a process inherits from a job in which our library has turned InfiniBand on.
 """
 _OUR_PLUGIN = "cwsnap"
+_TRANSPORT = "CWSNAP_NET_TRANSPORT"
+_USE_PLUGIN = f"NCCL_NET={_OUR_PLUGIN} NCCL_NET_PLUGIN=$(cw-snapshot network plugin-path)"
 _KEEP_RDMA = (
     "install NCCL 2.30.7 or newer (`pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'`, or -cu12) and start "
-    "the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`"
+    f"the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`, or with any NCCL use `{_TRANSPORT}=rdma {_USE_PLUGIN}`"
 )
 """The advice on how a job that is started with `--gpu` can keep using RDMA. docs/guides/gpu.md and
 nccl_ckpt_c/verbs/choice.c have the same text.
@@ -39,9 +42,11 @@ _NO_GPUS = ("", "-1", "NoDevFiles")
 
 
 def findings(start: StartFacts) -> Iterator[Finding]:
-    if start.gpu:
+    if start.environment.get(_TRANSPORT) == "rdma":
+        yield from _check_plugin(start)
+    elif start.gpu:
         yield from _check_rdma(start)
-    elif not start.restored and (gpus := _gpus(start)):
+    if not start.gpu and not start.restored and (gpus := _gpus(start)):
         yield Finding(
             "gpu",
             Severity.WARNING,
@@ -60,6 +65,34 @@ def _gpus(start: StartFacts) -> str:
     if visible is not None:
         return "" if visible in _NO_GPUS else f"CUDA_VISIBLE_DEVICES={visible}"
     return _first_match(start, "/dev", r"nvidia\d+") if start.container else ""
+
+
+def _check_plugin(start: StartFacts) -> Iterator[Finding]:
+    """Warn about a job that has chosen our net plugin's RDMA transport, if NCCL may not use it, or may open
+    devices beside it.
+    """
+    net, off = start.environment.get("NCCL_NET", ""), start.environment.get(_IB_DISABLE, "")
+    if net.lower() != _OUR_PLUGIN:
+        yield Finding(
+            "rdma-fallback",
+            Severity.WARNING,
+            f"{_TRANSPORT}=rdma has no effect: NCCL_NET names another transport"
+            if net
+            else "NCCL MAY RUN ON TCP, without link failover: if our net plugin is not found or can't start, "
+            "NCCL goes on with a transport of its own",
+            f"{_TRANSPORT}=rdma, NCCL_NET is {net[:40] or 'unset'}",
+            f"start the job with `{_USE_PLUGIN}`; NCCL then fails instead",
+        )
+    if start.restored:  # it has been taken, and the restore checks the ports
+        return
+    if off not in ("", "0", *_OUR_VALUES):
+        what = "our net plugin will not start: it is told both to use RDMA and not to"
+        evidence = f"{_TRANSPORT}=rdma, {_IB_DISABLE}={off[:20]}"
+        yield Finding("rdma-disabled", Severity.WARNING, what, evidence, f"leave {_IB_DISABLE} unset")
+    elif start.gpu and off not in _OUR_VALUES:
+        what = "NCCL may open RDMA devices itself, beside our net plugin, and then every take is refused"
+        fix = f"leave {_IB_DISABLE} unset: the plugin still uses RDMA"
+        yield Finding("uverbs", Severity.WARNING, what, f"{_IB_DISABLE}={off}", fix)
 
 
 def _check_rdma(start: StartFacts) -> Iterator[Finding]:

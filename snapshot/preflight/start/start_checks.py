@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.preflight.start import devices
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
-_ENVIRONMENT_CODES = ("nccl", "nccl-environment", "rdma-tcp", "uverbs")
+_ENVIRONMENT_CODES = ("nccl", "nccl-environment", "rdma-fallback", "rdma-tcp", "uverbs")
 _RESTORED_PREFIX = "a restored job keeps its variables; when you next start it from the beginning, "
 
 

@@ -45,6 +45,7 @@ def test_every_type_of_criu_has_a_row() -> None:
         (DescriptorInfo("/dev/mem", stat.S_IFCHR, os.makedev(1, 1)), table.OTHER_DEVICE),
         (DescriptorInfo("/dev/shm/x (deleted)", stat.S_IFREG), table.DELETED),
         (DescriptorInfo("/dev/infiniband/uverbs0", stat.S_IFCHR), table.RDMA),
+        (DescriptorInfo("anon_inode:[infinibandevent]"), table.RDMA),
         (DescriptorInfo("/secretmem (deleted)", stat.S_IFREG, file_system=0x5345434D), table.UNKNOWN),
         (
             DescriptorInfo("/run/netns/a", stat.S_IFREG, file_system=table.NSFS, outside=True),

@@ -54,6 +54,23 @@ def test_rdma_devices(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize(
+    ("variables", "with_gpu", "without"),
+    [
+        ("NCCL_NET=cwsnap", [], []),
+        ("NCCL_NET_PLUGIN=cwsnap", ["rdma-fallback"], ["rdma-fallback"]),
+        ("NCCL_NET=IB", ["rdma-fallback"], ["rdma-fallback"]),
+        ("NCCL_NET=cwsnap NCCL_IB_DISABLE=0", ["uverbs"], []),
+        ("NCCL_NET=cwsnap NCCL_IB_DISABLE=1", ["rdma-disabled"], ["rdma-disabled"]),
+    ],
+)
+def test_the_plugin_over_rdma(variables: str, with_gpu: list[str], without: list[str]) -> None:
+    variables += " CWSNAP_NET_TRANSPORT=rdma"
+    assert (codes(variables), codes(variables, with_gpu=False)) == (with_gpu, without)
+
+
+@pytest.mark.root
 def test_gpus_that_no_take_accepts(machine: fake_gpu.Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     assert codes("NCCL_NVLS_ENABLE=1 NCCL_RAS_ENABLE=1") == ["nccl", "nccl-environment"]
     machine.show(mig=[1])
