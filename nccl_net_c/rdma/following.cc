@@ -27,21 +27,30 @@ void ReceiveEnd::on_notice(const Notice& notice) {
 }
 
 void ReceiveEnd::open_trial(const Notice& notice) {
-  Notice answer{Notice::kRefused};
-  answer.path = notice.path;
   const Endpoint& peer = notice.endpoint;
   if (notice.sender_rail < kMostRails && may_use(notice.receiver_rail) && peer.count - 1 < kMostQueuePairs) {
     auto& trial = trials_[{notice.sender_rail, notice.receiver_rail}];
     trial = Path::make(*transport.rails[notice.receiver_rail], transport.options, {peer.count, kSlots, kSlots + 1},
                        notice.path, *mailbox_memory_, peer.traffic_class);
-    if (trial && trial->connect(peer)) {
-      answer.kind = Notice::kOpened;
-      answer.endpoint = trial->own;
-    } else {
-      trial.reset();
-    }
+    if (trial) trial->begin_connect(peer, [&shared = transport] { shared.hurry(); });
   }
-  say(answer);
+  unanswered_.push_back(notice.path);
+}
+
+void ReceiveEnd::answer_trials() {
+  for (const uint64_t id : std::exchange(unanswered_, {})) {
+    const auto trial = std::find_if(trials_.begin(), trials_.end(),
+                                    [&](const auto& one) { return one.second && one.second->id == id; });
+    const std::optional<bool> connected = trial == trials_.end() ? false : trial->second->connected();
+    if (!connected) {
+      unanswered_.push_back(id);
+      continue;
+    }
+    Notice answer{*connected ? Notice::kOpened : Notice::kRefused};
+    answer.path = id;
+    if (*connected) answer.endpoint = trial->second->own;
+    say(answer);
+  }
 }
 
 void ReceiveEnd::fence() {
@@ -54,7 +63,7 @@ void ReceiveEnd::fence() {
 void ReceiveEnd::switch_to(uint64_t id) {
   std::unique_ptr<Path> next;
   for (auto& [rails, trial] : trials_)
-    if (trial && trial->id == id) next = std::move(trial);
+    if (trial && trial->id == id && trial->connected().value_or(false)) next = std::move(trial);
   Notice answer{Notice::kSwitched};
   answer.path = path_id_ = id;
   {
@@ -82,6 +91,7 @@ void ReceiveEnd::report(Notice::Kind kind) {
 }
 
 bool ReceiveEnd::on_tick(int64_t now) {
+  answer_trials();
   const int64_t suspect = transport.settings.suspect_ms;
   if (flushes_begun_ != flushes_ended_) {
     const std::lock_guard inside(gate_);

@@ -47,9 +47,10 @@ std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape
   return path;
 }
 
-bool Path::connect(const Endpoint& to) {
+// The function does not refer to this Path, which it may outlive.
+std::function<bool()> Path::connector(const Endpoint& to) {
   using namespace verbs;
-  if (to.count != own.count || to.address.ethernet != own.address.ethernet) return false;
+  if (to.count != own.count || to.address.ethernet != own.address.ethernet) return [] { return false; };
   peer = to;
   QpAttr facts{};
   facts.path_mtu = std::min(own.address.mtu, peer.address.mtu);
@@ -61,17 +62,33 @@ bool Path::connect(const Endpoint& to) {
   facts.rnr_retry = kForEver;
   facts.timeout = static_cast<uint8_t>(options_.timeout);
   facts.retry_cnt = static_cast<uint8_t>(options_.retries);
-  for (uint32_t i = 0; i < own.count; ++i) {
-    const auto move_to = [&](QpState state, int mask) {
-      facts.qp_state = state;
-      return !library().modify_qp(queue_pairs_[i], &facts, kState | mask);
-    };
-    facts.dest_qp_num = peer.queue_pairs[i];
-    if (!move_to(kReadyToReceive, kAddressVector | kPathMtu | kPeerQp | kReceivePsn | kMostPeerReads | kRnrTimer) ||
-        !move_to(kReadyToSend, kTimeout | kRetryCount | kRnrRetry | kSendPsn | kMostReads))
-      return false;
-  }
-  return true;
+  return [facts, to, ours = queue_pairs_]() mutable {
+    for (uint32_t i = 0; i < to.count; ++i) {
+      const auto move_to = [&](QpState state, int mask) {
+        facts.qp_state = state;
+        return !library().modify_qp(ours[i], &facts, kState | mask);
+      };
+      facts.dest_qp_num = to.queue_pairs[i];
+      if (!move_to(kReadyToReceive, kAddressVector | kPathMtu | kPeerQp | kReceivePsn | kMostPeerReads | kRnrTimer) ||
+          !move_to(kReadyToSend, kTimeout | kRetryCount | kRnrRetry | kSendPsn | kMostReads))
+        return false;
+    }
+    return true;
+  };
+}
+
+void Path::begin_connect(const Endpoint& to, std::function<void()> done) {
+  const auto task = std::make_shared<std::packaged_task<bool()>>(connector(to));
+  connecting_ = task->get_future().share();
+  rail.in_background([task, done = std::move(done)] {
+    (*task)();
+    done();
+  });
+}
+
+std::optional<bool> Path::connected() const {
+  if (!connecting_.valid() || connecting_.wait_for(std::chrono::seconds(0)) != std::future_status::ready) return {};
+  return connecting_.get();
 }
 
 // A receive that is posted in the error state comes back after all earlier ones. Destroying the queue pair sooner
@@ -98,10 +115,20 @@ void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
 }
 
 Path::~Path() {
-  const auto& ibv = verbs::library();
-  // A queue pair that can't be destroyed might still write. Closing its device ends that.
-  for (uint32_t i = 0; i < own.count; ++i) rail.fatal |= ibv.destroy_qp(queue_pairs_[i]) != 0;
-  if (cq_) ibv.destroy_cq(cq_);
+  const auto destroy = [ours = queue_pairs_, cq = cq_] {
+    bool gone = true;
+    for (verbs::Qp* one : ours) gone &= !one || !verbs::library().destroy_qp(one);
+    if (cq) verbs::library().destroy_cq(cq);
+    return gone;
+  };
+  if (!connecting_.valid() || connected().has_value()) {
+    rail.fatal |= !destroy();  // a queue pair that is left might still write; closing its device ends that
+    return;
+  }
+  rail.in_background([connecting = connecting_, destroy] {  // it has carried nothing, so there is nothing to fence
+    connecting.wait();
+    destroy();
+  });
 }
 
 }  // namespace cwsnap::rdma

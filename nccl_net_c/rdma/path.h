@@ -21,7 +21,13 @@ class Path {
                                     const Memory& mailbox, int traffic_class);
   ~Path();
 
-  bool connect(const Endpoint& peer);
+  // On RoCE the kernel looks up the next hop meanwhile, which blocks for a second if the rail is dead. So it is done
+  // in a thread of its own, which then calls `done`.
+  void begin_connect(const Endpoint& peer, std::function<void()> done);
+  // Whether that has succeeded; nothing while it is under way.
+  std::optional<bool> connected() const;
+  // The same in this thread, for a path that connects to itself.
+  bool connect(const Endpoint& peer) { return connector(peer)(); }
   // Stop receiving, and pass `take` the completions up to the last message that the NIC has acknowledged.
   void drain(const std::function<void(const verbs::Completion&)>& take);
 
@@ -49,6 +55,7 @@ class Path {
 
  private:
   Path(Rail& rail, const Options& options, uint64_t id) : rail(rail), id(id), options_(options) {}
+  std::function<bool()> connector(const Endpoint& peer);
   verbs::Qp* queue_pair(uint64_t message) const { return queue_pairs_[own.count == 1 ? 0 : message % own.count]; }
 
   const Options& options_;
@@ -58,6 +65,7 @@ class Path {
   verbs::Cq* cq_ = nullptr;
   uint32_t mailbox_key_ = 0;
   std::array<verbs::Qp*, kMostQueuePairs> queue_pairs_{};
+  std::shared_future<bool> connecting_;
 };
 
 // Fill in a request that transfers `segment`. It is the last of its list, and not signaled.

@@ -27,6 +27,7 @@ bool Rail::open() {
 
 void Rail::close() {
   if (!context) return;
+  background_.clear();  // each waits for its thread
   const auto& ibv = verbs::library();
   loop_.unwatch(context->async_fd);
   Loop::close_in_children(context->cmd_fd, false);
@@ -35,6 +36,15 @@ void Rail::close() {
   context = nullptr;
   pd = nullptr;
   fatal = false;
+}
+
+void Rail::in_background(const std::function<void()>& work) {
+  background_.remove_if([](auto& one) { return one.wait_for(std::chrono::seconds(0)) == std::future_status::ready; });
+  try {
+    background_.push_back(std::async(std::launch::async, work));
+  } catch (const std::system_error&) {  // the job has no thread left
+    work();
+  }
 }
 
 std::optional<PortAddress> Rail::address(const Options& options) {

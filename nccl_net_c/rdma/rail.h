@@ -1,6 +1,9 @@
 // A rail: one RDMA port of this host, while connections use it.
 #pragma once
 
+#include <future>
+#include <list>
+
 #include "../loop.h"
 #include "address.h"
 
@@ -20,6 +23,8 @@ class Rail : public Watcher {
   bool open();
   // All its queue pairs and registrations must be gone.
   void close();
+  // Do work that may block in another thread. `close` waits for it.
+  void in_background(const std::function<void()>& work);
   bool usable() const { return context && up && !fatal && !disabled; }
   std::optional<PortAddress> address(const Options& options);
   void ready(uint32_t events) override;
@@ -38,6 +43,7 @@ class Rail : public Watcher {
   Loop& loop_;
   const std::function<void()> changed_;
   int gid_hint_ = -1;
+  std::list<std::future<void>> background_;
 };
 
 }  // namespace cwsnap::rdma

@@ -55,6 +55,7 @@ class ReceiveEnd final : public Connection {
   bool on_tick(int64_t now) override;
   void on_notice(const Notice& notice) override;
   void open_trial(const Notice& notice);
+  void answer_trials();
   void switch_to(uint64_t id);
   void report(Notice::Kind kind);
 
@@ -72,6 +73,7 @@ class ReceiveEnd final : public Connection {
 
   // The loop's own.
   std::map<std::pair<int, int>, std::unique_ptr<Path>> trials_;  // by the sender's rail and ours
+  std::vector<uint64_t> unanswered_;                             // the ids of trials that are being connected
   uint64_t path_id_ = 0;  // as the sender knows it, even if our end is gone
   bool told_broken_ = false, told_leave_ = false, told_silent_ = false;
   int64_t told_silent_at_ = 0, flusher_made_at_ = 0;

@@ -8,6 +8,7 @@ namespace {
 
 // All in ms.
 constexpr int64_t kNextCandidate = 25;  // of silence, after which another trial begins beside this one
+constexpr int64_t kSlowSetup = 100;     // the same while its queue pairs are being made
 constexpr int64_t kGrace = 10;          // that a good trial waits for a better one
 constexpr int64_t kGraceAfterStrike = 60;
 constexpr int64_t kProbeEach = 50, kRetryRefused = 50, kRetryHome = 300;
@@ -69,8 +70,9 @@ Trials::Candidate* Trials::search(int64_t now, bool after_failure) {
       may_begin = false;
     } else if (one->state != Candidate::kNone && !one->failures) {
       better_pending = true;
-      if (mode_ == Mode::kOneByOne && (one->state == Candidate::kAsked || now - one->probed_at < patience))
-        may_begin = false;
+      const bool late = one->state == Candidate::kProbing ? now - one->probed_at >= patience
+                                                          : after_failure && now - one->asked_at >= kSlowSetup;
+      if (mode_ == Mode::kOneByOne && !late) may_begin = false;
     }
   }
   return nullptr;
@@ -94,6 +96,9 @@ void Trials::advance(Candidate& one, int64_t now, int64_t pause) {
     open.endpoint = one.path->own;
     owner_.tell(open);
     one.state = Candidate::kAsked;  // for as long as it takes: a stopped peer answers later
+    one.asked_at = now;
+  } else if (one.state == Candidate::kConnecting) {
+    if (const auto connected = one.path->connected()) *connected ? probe(one, now) : refused(one, now);
   } else if (one.state == Candidate::kGood) {
     if (now - one.probed_at >= kProbeEach) probe(one, now);
   } else if (one.state == Candidate::kProbing) {
@@ -130,10 +135,15 @@ void Trials::probe(Candidate& one, int64_t now) {
 void Trials::answered(const Notice& notice, int64_t now) {
   for (Candidate& one : candidates_) {
     if (one.state != Candidate::kAsked || one.path->id != notice.path) continue;
-    if (notice.kind == Notice::kOpened && one.path->connect(notice.endpoint)) return probe(one, now);
-    transport_.verdicts[one.own][one.peer].failed_at = now;
-    return fail(one, now + (mode_ == Mode::kHome || one.failures >= 4 ? kRetryHome : kRetryRefused));
+    if (notice.kind != Notice::kOpened) return refused(one, now);
+    one.path->begin_connect(notice.endpoint, [&transport = transport_] { transport.hurry(); });
+    one.state = Candidate::kConnecting;
   }
+}
+
+void Trials::refused(Candidate& one, int64_t now) {
+  transport_.verdicts[one.own][one.peer].failed_at = now;
+  fail(one, now + (mode_ == Mode::kHome || one.failures >= 4 ? kRetryHome : kRetryRefused));
 }
 
 void Trials::fail(Candidate& one, int64_t retry_at) {

@@ -15,9 +15,9 @@ class Trials {
     int strikes = 0;  // recent failures as the connection's path
     int64_t struck_at = 0;
 
-    enum State { kNone, kAsked, kProbing, kGood } state = kNone;
+    enum State { kNone, kAsked, kConnecting, kProbing, kGood } state = kNone;
     std::unique_ptr<Path> path{};
-    int64_t probed_at = 0, good_since = 0, retry_at = 0;
+    int64_t asked_at = 0, probed_at = 0, good_since = 0, retry_at = 0;
     uint32_t probes = 0;  // under way
     int failures = 0;     // in this search
   };
@@ -54,6 +54,7 @@ class Trials {
  private:
   void advance(Candidate& candidate, int64_t now, int64_t pause);
   void probe(Candidate& candidate, int64_t now);
+  void refused(Candidate& candidate, int64_t now);
   void fail(Candidate& candidate, int64_t retry_at);
   void drop(Candidate& candidate, bool quietly);
 

@@ -27,7 +27,7 @@
 	X(fatal)       /* open contexts fail for ever, and opening fails while it is set */ \
 	X(unlisted)    /* the device is missing from the list */ \
 	X(reg_limit)   /* registering more bytes than this at once fails */ \
-	X(fatal_flushes) X(fail_destroy) X(slow_destroy_ms) X(fail_open) X(fail_reg) X(fail_dmabuf) \
+	X(fatal_flushes) X(fail_destroy) X(slow_destroy_ms) X(slow_connect_ms) X(fail_open) X(fail_reg) X(fail_dmabuf) \
 	X(fail_create_cq) X(fail_create_qp) X(fail_modify_qp)
 #define FABRIC_PROPERTIES(X) \
 	X(rail) X(routed) X(roce) X(port_number) X(first_port) X(mtu) X(speed) X(width) X(lid) \

@@ -553,6 +553,9 @@ ibv_qp* ibv_create_qp(ibv_pd* pd, ibv_qp_init_attr* init) {
 }
 
 int ibv_modify_qp(ibv_qp* verbs, ibv_qp_attr* to, int mask) {
+  // As RoCE's search for the next hop. It ends early once the knob is cleared.
+  for (int ms = 0; to->qp_state == IBV_QPS_RTR && ms < knob(device_of(verbs->context), K_slow_connect_ms); ms += 10)
+    usleep(10'000);
   Lock lock(self.mutex);
   Qp* qp = static_cast<Qp*>(verbs);
   int error = injected(qp->context, K_fail_modify_qp, ETIMEDOUT);
