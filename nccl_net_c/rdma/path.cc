@@ -10,6 +10,7 @@ namespace cwsnap::rdma {
 namespace {
 
 constexpr int64_t kDrainPatience = 100;  // ms; a living NIC needs microseconds
+constexpr int64_t kMarkerUsual = 1000;   // us
 constexpr uint8_t kRnrPause = 12;        // 0.64 ms
 constexpr uint8_t kForEver = 7;
 
@@ -94,13 +95,15 @@ std::optional<bool> Path::connected() const {
 // A receive that is posted in the error state comes back after all earlier ones. Destroying the queue pair sooner
 // could discard the completion of a message whose buffer the sender has already reused.
 void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
-  int markers = 0;
-  for (uint32_t i = 0; i < own.count; ++i) {
+  const auto stop = [this](uint32_t i) {
     verbs::QpAttr failed{};
     failed.qp_state = verbs::kError;
-    markers += !verbs::library().modify_qp(queue_pairs_[i], &failed, verbs::kState) && expect(i, kWorkMarker);
-  }
+    return !verbs::library().modify_qp(queue_pairs_[i], &failed, verbs::kState);
+  };
+  int markers = 0;
+  for (uint32_t i = 0; i < own.count; ++i) markers += stop(i) && expect(i, kWorkMarker);
   const int64_t deadline = now_ms() + kDrainPatience;
+  int64_t stop_again_at = now_us() + kMarkerUsual;
   for (verbs::Completion found;;) {
     const bool late = now_ms() > deadline;  // before the last poll, or a stall of ours would count
     if (poll(&found, 1) == 1) {
@@ -108,6 +111,10 @@ void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
       if (!found.status) take(found);
     } else if (!markers || late || rail.fatal) {
       return;
+    } else if (now_us() > stop_again_at) {
+      // Soft-RoCE's kernel is not told of a posted receive, and flushes only when the state is set.
+      for (uint32_t i = 0; i < own.count; ++i) stop(i);
+      stop_again_at = INT64_MAX;
     } else {
       std::this_thread::sleep_for(std::chrono::microseconds(20));
     }

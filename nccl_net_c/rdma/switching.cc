@@ -10,7 +10,8 @@ namespace cwsnap::rdma {
 namespace {
 
 // All in ms.
-constexpr int64_t kHold = 1000;       // for which home must be good before a failback; doubled by each relapse
+// For which home must be good before a failback; doubled by each relapse. On RoCE, ARP may need a second before.
+constexpr int64_t kHold = 500;
 constexpr int64_t kRelapse = 5000;    // after a failback, within which a failure is one
 constexpr int64_t kWarnAfter = 10'000;
 constexpr int64_t kHurryFor = 1000;   // after an alarm

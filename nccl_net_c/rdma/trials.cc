@@ -143,7 +143,8 @@ void Trials::answered(const Notice& notice, int64_t now) {
 
 void Trials::refused(Candidate& one, int64_t now) {
   transport_.verdicts[one.own][one.peer].failed_at = now;
-  fail(one, now + (mode_ == Mode::kHome || one.failures >= 4 ? kRetryHome : kRetryRefused));
+  // Counted from the start: on RoCE a dead rail refuses only after a second.
+  fail(one, one.asked_at + (mode_ == Mode::kHome || one.failures >= 4 ? kRetryHome : kRetryRefused));
 }
 
 void Trials::fail(Candidate& one, int64_t retry_at) {
