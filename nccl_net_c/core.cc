@@ -1,6 +1,9 @@
 #include "core.h"
 
+#include <unistd.h>
+
 #include <algorithm>
+#include <cstdio>
 #include <cstring>
 #include <mutex>
 #include <stdexcept>
@@ -83,6 +86,12 @@ int init(abi::Logger logger) {
   } catch (const std::runtime_error& error) {
     warn(std::string(error.what()) +
          ". This job goes on without link failover, unless NCCL_NET=cwsnap forbids that");
+    // NCCL prints a plugin's warnings only with NCCL_DEBUG. One write, so that ranks don't mix their lines.
+    if (const std::string asked = text_variable("CWSNAP_NET_TRANSPORT"); !asked.empty() && asked != "tcp")
+      dprintf(STDERR_FILENO, "cw-snapshot: WARNING: the net plugin can't use RDMA: %s. %s\n", error.what(),
+              strcasecmp(text_variable("NCCL_NET").c_str(), "cwsnap")
+                  ? "NCCL GOES ON WITHOUT THE PLUGIN, perhaps over TCP. With NCCL_NET=cwsnap it fails instead."
+                  : "NCCL WILL FAIL, as NCCL_NET=cwsnap asks.");
     return abi::kSystemError;
   }
 }

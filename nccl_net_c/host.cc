@@ -173,7 +173,11 @@ std::string Host::describe() const {
   const char* flow = flow_ == Flow::On ? "on" : flow_ == Flow::Draining ? "draining" : "at rest";
   std::string text =
       "{\"flow\":\"" + std::string(flow) + "\",\"port\":" + std::to_string(acceptor.port()) + ",\"nics\":[";
-  if (rdma) text += rdma->describe() + "],\"transport\":\"rdma\",\"control_nics\":[";
+  if (rdma) {
+    std::string hca = rdma->options.devices;
+    std::replace_if(hca.begin(), hca.end(), [](char c) { return c < ' ' || c == '"' || c == '\\'; }, '?');
+    text += rdma->describe() + "],\"transport\":\"rdma\",\"hca\":\"" + hca + "\",\"control_nics\":[";
+  }
   for (const Nic& nic : nics)
     text += std::string(&nic == &nics[0] ? "" : ",") + "{\"nic\":\"" + nic.name + "\",\"address\":\"" +
             show(nic.address) + "\",\"carrier\":" + (nic.carrier ? "true" : "false") + "}";

@@ -12,7 +12,8 @@ Options Options::read() {
   const auto small = [](const char* name, int usual, int least, int most) {
     return static_cast<int>(number_variable(name, usual, least, most));
   };
-  if (small("NCCL_IB_DISABLE", 0, 0, 1))
+  // `run --gpu` writes 01, to keep only NCCL itself from opening the devices (snapshot/gpu/environment.py).
+  if (text_variable("NCCL_IB_DISABLE") != "01" && small("NCCL_IB_DISABLE", 0, 0, 1))
     throw std::runtime_error("CWSNAP_NET_TRANSPORT=rdma contradicts NCCL_IB_DISABLE=1; unset one");
   Options o;
   o.devices = text_variable("NCCL_IB_HCA");

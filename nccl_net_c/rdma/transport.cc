@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include <stdexcept>
+#include <utility>
 
 #include "connection.h"
 
@@ -17,11 +18,18 @@ constexpr int64_t kStall = 50, kReopen = 500;              // ms
 }  // namespace
 
 Transport::Transport(Loop& loop, const Settings& settings)
-    : settings(settings), options(Options::read()), ports(find_ports(options)), loop_(loop) {
-  for (int number = 0; number < static_cast<int>(ports.size()); ++number) {
-    rails.push_back(std::make_unique<Rail>(loop, number, ports[number], [this] { tick(); }));
-    if (!ports[number].active) continue;
-    shown.push_back(number);
+    : settings(settings), options(Options::read()), loop_(loop) {
+  adopt(find_places(options));
+}
+
+void Transport::adopt(const Places& places) {
+  former_ports_.push_back(std::exchange(ports, places.ports));
+  shown = places.shown;
+  rails.resize(ports.size());
+  for (int number = 0; number < static_cast<int>(ports.size()); ++number)
+    if (!rails[number]) rails[number] = std::make_unique<Rail>(loop_, number, ports[number], [this] { tick(); });
+  for (const int number : shown) ports[number].active = true;  // one that is down for now is still a backup
+  for (const int number : shown) {
     std::string backups;
     for (const int other : backups_of(number, ports, options)) backups += " " + ports[other].name;
     if (backups.empty())
@@ -71,7 +79,9 @@ void Transport::rest() {
 
 void Transport::resume() {
   if (!resting_) return;
-  const std::vector<Port> found = find_ports(options);  // this may be another host now
+  const Places places = find_places(options);  // this may be another host now
+  const std::vector<Port>& found = places.ports;
+  if (connections_.empty()) adopt(places);
   if (found.size() != rails.size())
     throw std::runtime_error("this process had " + std::to_string(rails.size()) + " RDMA ports and finds " +
                              std::to_string(found.size()));

@@ -4,6 +4,7 @@
 #include <set>
 
 #include "../settings.h"
+#include "places.h"
 #include "registry.h"
 
 namespace cwsnap::rdma {
@@ -40,7 +41,7 @@ class Transport : public Watcher {
   const Settings& settings;
   const Options options;
   Rails rails;
-  std::vector<Port> ports;      // as at the start; NCCL keeps pointers into them
+  std::vector<Port> ports;      // as at the start, or at a `resume` without connections
   std::vector<int> shown;       // the rail of each of NCCL's devices
   const bool peer_memory = has_peer_memory();
   Registry registry{rails, options};
@@ -48,11 +49,13 @@ class Transport : public Watcher {
   std::array<unsigned, kMostRails> homed{};  // how many senders each rail has been the home of
 
  private:
+  void adopt(const Places& places);
   void tick();
   void open_rails(int64_t now);
   void set_timer(int64_t us);
 
   Loop& loop_;
+  std::vector<std::vector<Port>> former_ports_;  // NCCL may keep pointers into them
   std::set<Connection*> connections_;
   int timer_ = -1;
   int64_t ticked_at_ = 0, tried_all_at_ = 0;

@@ -2,11 +2,31 @@
 
 #include <dlfcn.h>
 
+#include <cstdio>
+#include <fstream>
 #include <stdexcept>
 #include <string>
+#include <utility>
 
 namespace cwsnap::verbs {
 namespace {
+
+Device** (*cached_list)(int*);
+
+// libibverbs keeps a device's name for as long as the kernel's number for it is the same (same_sysfs_dev in its
+// init.c). After a restore on another host, that number may belong to a device of another name.
+Device** list_with_present_names(int* count) {
+  Device** all = cached_list(count);
+  for (Device** one = all; all && *one; ++one) {
+    Device& device = **one;
+    std::string name;
+    if (!(std::ifstream(device.dev_path + std::string("/ibdev")) >> name) || name == device.name) continue;
+    const std::string path = device.ibdev_path;
+    std::snprintf(device.name, sizeof device.name, "%s", name.c_str());
+    std::snprintf(device.ibdev_path, sizeof device.ibdev_path, "%s", (path.substr(0, path.rfind('/') + 1) + name).c_str());
+  }
+  return all;
+}
 
 Library load() {
   void* file = dlopen("libibverbs.so.1", RTLD_NOW);
@@ -24,6 +44,7 @@ Library load() {
   FIND(alloc_pd), FIND(dealloc_pd), FIND(reg_mr), FIND(dereg_mr);
   FIND(create_cq), FIND(destroy_cq), FIND(create_qp), FIND(modify_qp), FIND(destroy_qp);
 #undef FIND
+  cached_list = std::exchange(found.get_device_list, list_with_present_names);
   find(found.reg_mr_iova2, "reg_mr_iova2", false);
   find(found.reg_dmabuf_mr, "reg_dmabuf_mr", false);
 
