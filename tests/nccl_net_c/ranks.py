@@ -28,9 +28,10 @@ class Rank:
         self.host = host
         self.log = fabric.folder / f"{host}-{id(self)}.log"
         chosen = {"CWSNAP_NET_TRANSPORT": "rdma", "CWSNAP_NET_IFNAME": "=lo", **variables}
+        plugin = os.environ.get("TEST_NET_PLUGIN") or net_plugin()  # another build: sanitized, or broken
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-S", Path(rank.__file__), net_plugin(), str(version)],
+                [sys.executable, "-S", Path(rank.__file__), plugin, str(version)],
                 env={**os.environ, **fabric.env(host), **chosen},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -64,6 +65,8 @@ class Rank:
         ]
 
     def end(self) -> None:
+        if self.process.returncode is not None:
+            return
         self.process.kill()
         self.process.communicate()
         sys.stderr.write(self.log.read_text())

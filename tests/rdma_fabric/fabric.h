@@ -36,6 +36,7 @@
 #define FABRIC_COUNTERS(X) \
 	X(tx_packets) X(tx_bytes) X(rx_bytes) X(dropped) X(retransmits) X(posted_sends) X(posted_recvs) \
 	X(writes) X(writes_imm) X(reads) X(missing_receives) X(violations) X(qps_made) \
+	X(delayed)     /* packets that are still on their way to this port */ \
 	X(contexts) X(qps) X(cqs) X(mrs)
 #define FABRIC_ALL(X) FABRIC_FAULTS(X) FABRIC_PROPERTIES(X) FABRIC_COUNTERS(X)
 

@@ -172,11 +172,20 @@ int destination(const Qp* qp) {
   return -1;
 }
 
+void enqueue(Packet packet) {
+  if (packet.delay_ms) count(packet.port, K_delayed);
+  Nanos due = now() + packet.delay_ms * MS;
+  self.arriving.emplace(due, std::move(packet));
+}
+
+Packet dequeue() {
+  Packet packet = std::move(self.arriving.extract(self.arriving.begin()).mapped());
+  if (packet.delay_ms) count(packet.port, K_delayed, -1);
+  return packet;
+}
+
 void carry(uint32_t owner, const Packet& packet) {
-  if (owner == self.id) {
-    self.arriving.emplace(now() + packet.delay_ms * MS, packet);
-    return;
-  }
+  if (owner == self.id) return enqueue(packet);
   auto link = self.links.find(owner);
   if (link == self.links.end()) {
     int fd = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
@@ -240,7 +249,7 @@ void receive_datagrams() {
       Header header;
       memcpy(&header, at, sizeof header);
       at += sizeof header + header.payload;
-      self.arriving.emplace(now() + header.delay_ms * MS, Packet{header, Bytes(at - header.payload, at)});
+      enqueue({header, Bytes(at - header.payload, at)});
     }
   }
 }
@@ -418,7 +427,7 @@ void request(Qp* qp) {
 }
 
 // As in RC's headers, nothing names the queue pair that sent a packet: only its PSN tells a stale one.
-void deliver(Packet& packet) {
+void deliver(Packet packet) {
   auto found = self.qps.find({knob(packet.port, K_first_port), packet.qpn});
   if (found == self.qps.end() || knob(packet.port, K_down)) return;
   Qp* qp = found->second;
@@ -433,8 +442,7 @@ Nanos step() {
   self.posted = false;
   watch_ports();
   Nanos time = now(), next = NEVER;
-  while (!self.arriving.empty() && self.arriving.begin()->first <= time)
-    deliver(self.arriving.extract(self.arriving.begin()).mapped());
+  while (!self.arriving.empty() && self.arriving.begin()->first <= time) deliver(dequeue());
   for (auto at = self.busy.begin(); at != self.busy.end();) {
     Qp* qp = *at;
     bool dead = own(qp->context)->dead;
@@ -546,7 +554,8 @@ void stop_nic() {
   unlink(address_of(self.id).sun_path);
   for (auto& [id, link] : self.links) close(link.fd);
   for (int fd : {self.socket, self.sockets, self.bell}) close(fd);
-  self.links.clear(), self.arriving.clear();
+  self.links.clear();
+  while (!self.arriving.empty()) dequeue();
 }
 
 }  // namespace fabric
