@@ -3,6 +3,7 @@ felt. Needs iperf3.
 
 Its peers take turns with it: iperf3 on all four links at once, and one TCP connection as NCCL's own transport
 uses it. The rows `_2gbit` are with links of 2 Gbit/s: without a limit a link is as fast as the processors.
+The rows `rdma_cpu_` are those of rdma_cpu.py.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from benchmarks import net_chaos
+from benchmarks import net_chaos, rdma_cpu
 from benchmarks.net_faults import Fault, Faults, Kind
-from benchmarks.report import Report, Row, against, arguments, at_least, at_most, need_peers
+from benchmarks.report import Report, Row, against, at_least, at_most, need_peers, options_of
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
@@ -213,9 +214,14 @@ def failback(bench: Bench, report: Report, rounds: int) -> None:
 
 
 def main() -> int:
-    options = arguments(__doc__ or "")
-    need_peers("iperf3")
-    report = Report("net")
+    parser = options_of(__doc__ or "")
+    parser.add_argument("--only-rdma", action="store_true", help="only the rows that need no lab and no root")
+    options, report = parser.parse_args(), Report("net")
+    if not options.only_rdma:
+        need_peers("iperf3")
+    rdma_cpu.measure(report, quick=options.quick)
+    if options.only_rdma:
+        return report.finish(options.json)
     name = f"net{os.getpid()}"
     lab, _ = labs.up(name, 2, NICS)
     try:

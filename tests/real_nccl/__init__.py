@@ -119,7 +119,7 @@ def _link(folder: Path) -> None:
     archive = _UNPACKED / "libnccl_static.a"
     public = re.findall(r" [TW] (nccl[A-Za-z]+)$", output("nm", archive), re.MULTILINE)
     compile_cc(
-        [HERE / "device_code.cc", HERE / "shm_names.cc"],
+        [HERE / "device_code.cc", HERE / "shm_names.cc", HERE / "ib_table.cc"],
         folder / "libnccl.so.2",
         *(*shared, "-fvisibility=hidden", "-s", str(cuda), str(archive)),
         *(f"-Wl,-u,{name}" for name in public),
