@@ -52,7 +52,9 @@ class SendEnd final : public Connection, private Trials::Owner {
   bool on_tick(int64_t now) override;
   void on_notice(const Notice& notice) override;
   void watch(int64_t now);
-  void raise_alarm(const char* why, int64_t now);
+  void raise_alarm(const char* why, bool silent, int64_t now);
+  void note_working();
+  bool waits_on(int64_t now);
   void switch_to(Trials::Candidate& winner, int64_t now);
   void switched(const Notice& answer);
   std::unique_ptr<Path> make_path(int rail) override;
@@ -75,7 +77,8 @@ class SendEnd final : public Connection, private Trials::Owner {
   Trials::Candidate* present_ = nullptr;
   uint64_t asked_ = 0;  // the path whose kSwitched we wait for
   bool broken_here_or_there_ = false, silent_ = false, peer_leaves_ = false, struck_ = false, warned_ = false;
-  int64_t alarm_at_ = now_ms(), switched_at_ = 0;
+  bool doubted_ = false;  // the path is new, and has not yet shown that it works
+  int64_t alarm_at_ = now_ms(), switched_at_ = 0, ticked_at_ = now_ms();
   int fruitless_ = 0;  // paths in a row on which nothing was completed
   int relapses_ = 0;   // of home, soon after a failback
   bool failed_back_ = false;

@@ -28,25 +28,29 @@ std::unique_ptr<Path> SendEnd::make_path(int rail) {
   return Path::make(*transport.rails[rail], transport.options, {count, sends, 1}, id, *mailbox_memory_, traffic_class_);
 }
 
-void SendEnd::raise_alarm(const char* why, int64_t now) {
-  if (!broken_here_or_there_ && !silent_) alarm_at_ = now;
+// Paths that pass their trials and then fail, one after the other, are one outage: else we would never give up.
+void SendEnd::raise_alarm(const char* why, bool silent, int64_t now) {
+  if (!broken_here_or_there_ && !silent_ && !doubted_) alarm_at_ = now;
+  (silent ? silent_ : broken_here_or_there_) = true;
   if (!path_ || std::exchange(struck_, true)) return;
-  trials_.strike(*present_, now);
+  trials_.strike(*present_, now, silent);
   note_event(path_->rail, why, true);
   if (present_ == &trials_.home())
-    relapses_ = failed_back_ && now - switched_at_ < kRelapse ? std::min(relapses_ + 1, kMostDoublings) : 0;
+    relapses_ = now - switched_at_ < kRelapse ? std::min(relapses_ + failed_back_, kMostDoublings) : 0;
+}
+
+void SendEnd::note_working() {
+  doubted_ = warned_ = false;
+  fruitless_ = 0;
 }
 
 void SendEnd::watch(int64_t now) {
-  if (const char* why = fault()) {
-    raise_alarm(why, now);
-    broken_here_or_there_ = true;
-  }
   const int64_t waited = silence(now), suspect = transport.settings.suspect_ms;
-  if (progressed_at_ == now) {  // a false alarm, if any
-    silent_ = false;
-    fruitless_ = 0;
-  }
+  if (progressed_at_ == now) silent_ = false;  // a false alarm, if any
+  // By then the receiver would have complained of lost grants.
+  const bool idle = !outstanding_ && !silent_ && !broken_here_or_there_ && now - switched_at_ > kHurryFor + 2 * suspect;
+  if (progressed_at_ == now || idle) note_working();
+  if (const char* why = fault()) raise_alarm(why, false, now);
   if (waited <= suspect || silent_) return;
   // A replay starts from the beginning, so a message that is merely slow must get more time.
   uint64_t largest = 0;
@@ -56,11 +60,28 @@ void SendEnd::watch(int64_t now) {
   }
   const int doublings = std::clamp(fruitless_ - 2, 0, kMostDoublings);
   if (waited <= (suspect + static_cast<int64_t>(largest / kSlowestBytesPerMs)) << doublings) return;
-  raise_alarm("silent", now);
-  silent_ = true;
+  raise_alarm("silent", true, now);
+}
+
+// False once the outage has lasted too long.
+bool SendEnd::waits_on(int64_t now) {
+  const bool too_long = now - alarm_at_ > transport.settings.give_up_ms;
+  if (!too_long && (now - alarm_at_ <= kWarnAfter || std::exchange(warned_, true))) return true;
+  const std::string what = "no RDMA path from " + transport.rails[home_]->port.name + " or a backup to a peer for " +
+                           std::to_string((now - alarm_at_) / 1000) + " s";
+  const char* hint = !present_  ? ". Check NCCL_IB_HCA and NCCL_IB_GID_INDEX on both hosts"
+                     : doubted_ ? ". Paths have passed their trials and carried no message; NCCL_DEBUG=INFO says why"
+                                : "";
+  if (too_long)
+    give_up("gave up: " + what + hint, abi::kRemoteError);
+  else
+    warn(what + hint + ". Still trying");
+  return !too_long;
 }
 
 bool SendEnd::on_tick(int64_t now) {
+  if (const int64_t stopped = now - std::exchange(ticked_at_, now); stopped > kHurryFor)
+    alarm_at_ = std::min(now, alarm_at_ + stopped);  // a process that did not run did not try
   if (!trials_.planned() || asked_) return false;
   watch(now);
   if (path_ && now - switched_at_ < kHurryFor) {  // NCCL may not be calling us
@@ -68,19 +89,13 @@ bool SendEnd::on_tick(int64_t now) {
     replay();
   }
   const bool failed = broken_here_or_there_ || silent_;
+  if (failed && !waits_on(now)) return false;
   if (failed || peer_leaves_ || path_->rail.disabled) {
     if (Trials::Candidate* winner = trials_.search(now, failed && present_)) {
       switch_to(*winner, now);
       return false;
     }
-    if (!failed) return false;  // the path still works
-    const std::string what = "no RDMA path from " + transport.rails[home_]->port.name + " or a backup to a peer for " +
-                             std::to_string((now - alarm_at_) / 1000) + " s";
-    if (now - alarm_at_ > transport.settings.give_up_ms)
-      give_up("gave up: " + what, abi::kRemoteError);
-    else if (now - alarm_at_ > kWarnAfter && !std::exchange(warned_, true))
-      warn(what + (present_ ? "" : ". Check NCCL_IB_HCA and NCCL_IB_GID_INDEX on both hosts") + ". Still trying");
-    return now - alarm_at_ < kHurryFor;
+    return failed && now - alarm_at_ < kHurryFor;
   }
   if (present_ == &trials_.home())
     trials_.end();
@@ -92,6 +107,7 @@ bool SendEnd::on_tick(int64_t now) {
 void SendEnd::switch_to(Trials::Candidate& winner, int64_t now) {
   failed_back_ = &winner == &trials_.home() && !broken_here_or_there_ && !silent_;
   fruitless_ += silent_;
+  doubted_ = broken_here_or_there_ || silent_;
   Notice notice{Notice::kSwitch};
   notice.path = asked_ = winner.path->id;
   {
@@ -106,7 +122,7 @@ void SendEnd::switch_to(Trials::Candidate& winner, int64_t now) {
   trials_.end(true);
   present_ = &winner;
   switched_at_ = now;
-  broken_here_or_there_ = silent_ = peer_leaves_ = struck_ = warned_ = false;
+  broken_here_or_there_ = silent_ = peer_leaves_ = struck_ = false;
 }
 
 // The receiver has fenced the old path. What had arrived by then is complete, and its buffers may be in use again.
@@ -119,10 +135,12 @@ void SendEnd::switched(const Notice& answer) {
     const bool missing = message.number + kSlots >= answer.count && answer.bits >> message.number % kSlots & 1;
     if (missing && message.done)
       return give_up("the peer's NIC has acknowledged a message and then lost it", abi::kRemoteError);
-    if (missing)
+    if (missing) {
       posted_ = std::min(posted_, message.number);
-    else
+    } else if (!message.done) {
       finish(message);
+      doubted_ = false;
+    }
   }
   open_ = path_ != nullptr;
   switched_at_ = now_ms();
@@ -141,11 +159,9 @@ void SendEnd::on_notice(const Notice& notice) {
   } else if (notice.kind == Notice::kSwitched && asked_ && notice.path == asked_) {
     switched(notice);
   } else if (notice.kind == Notice::kBroken && present) {
-    raise_alarm("lost by the peer", now);
-    broken_here_or_there_ = true;
+    raise_alarm("lost by the peer", false, now);
   } else if (notice.kind == Notice::kSilent && present && !outstanding_) {  // else our own timer decides
-    raise_alarm("silent", now);
-    silent_ = true;
+    raise_alarm("silent", true, now);
   } else if (notice.kind == Notice::kLeave && present) {
     peer_leaves_ = true;
   }

@@ -14,7 +14,8 @@ class Connection;
 // What the process's connections have last seen of one of our rails with one of a peer's. Only a hint: their peers
 // differ.
 struct Verdict {
-  int64_t failed_at = 0, worked_at = 0;
+  int64_t failed_at = 0, worked_at = 0;  // as a trial
+  int64_t struck_at = 0;                 // as a path
 };
 
 // All but the constructor, `shown` and `registry` belong to the loop's thread.

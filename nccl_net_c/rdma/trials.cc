@@ -9,10 +9,13 @@ namespace {
 // All in ms.
 constexpr int64_t kNextCandidate = 25;  // of silence, after which another trial begins beside this one
 constexpr int64_t kSlowSetup = 100;     // the same while its queue pairs are being made
-constexpr int64_t kGrace = 10;          // that a good trial waits for a better one
+constexpr int64_t kGrace = 10;          // that a good trial waits for a better one's probe
 constexpr int64_t kGraceAfterStrike = 60;
 constexpr int64_t kProbeEach = 50, kRetryRefused = 50, kRetryHome = 300;
 constexpr int64_t kForgiven = 60'000, kVerdictHolds = 1000;
+// A rail that loses a third of its packets often passes one round of probes, and the path then costs a whole alarm.
+constexpr int kRounds = 4;
+constexpr int64_t kRoundsFor = 15;  // after which a slow rail begins no further round
 
 }  // namespace
 
@@ -39,37 +42,43 @@ void Trials::plan(const std::vector<int>& own, int peer_home, RailSet peer_rails
   for (int i = 0; routed && i < kMostRails; ++i) add(home, static_cast<int>((i + turn) % kMostRails), kMostRails + i);
 }
 
-void Trials::strike(Candidate& candidate, int64_t now) {
-  candidate.strikes = 1 + (now - candidate.struck_at < kForgiven ? candidate.strikes : 0);
-  candidate.struck_at = transport_.verdicts[candidate.own][candidate.peer].failed_at = now;
+// Where rails are routed, a lossy NIC would else be chosen again with each of its partners.
+void Trials::strike(const Candidate& failed, int64_t now, bool silent) {
+  for (Candidate& one : candidates_) {
+    const bool itself = &one == &failed;
+    if (!itself && !(silent && (one.own == failed.own || one.peer == failed.peer))) continue;
+    one.struck_at = transport_.verdicts[one.own][one.peer].struck_at = now - !itself;
+  }
 }
 
 Trials::Candidate* Trials::search(int64_t now, bool after_failure) {
   if (mode_ == Mode::kIdle || mode_ == Mode::kHome) {
     end();
     mode_ = after_failure && transport_.may_try_all(now) ? Mode::kAllAtOnce : Mode::kOneByOne;
+    strict_ = after_failure;
   }
   // A lossy rail passes a trial and then stalls. So those that have failed come last, and of them the latest.
   const auto rank = [&](const Candidate* one) {
     const Verdict& verdict = transport_.verdicts[one->own][one->peer];
-    const bool struck = one->strikes && now - one->struck_at < kForgiven;
-    const bool suspect = verdict.failed_at > verdict.worked_at && now - verdict.failed_at < kVerdictHolds;
-    return std::tuple(struck ? one->struck_at : 0, suspect, one->preference);
+    const auto within = [&](int64_t span, int64_t at) { return now - at < span ? at : 0; };
+    const int64_t struck_at = std::max(within(kForgiven, one->struck_at), within(kVerdictHolds, verdict.struck_at));
+    return std::tuple(struck_at, within(kVerdictHolds, verdict.failed_at) > verdict.worked_at, one->preference);
   };
   std::vector<Candidate*> order;
   for (Candidate& one : candidates_) order.push_back(&one);
   std::sort(order.begin(), order.end(), [&](auto* one, auto* other) { return rank(one) < rank(other); });
 
   const int64_t patience = after_failure ? kNextCandidate : transport_.settings.suspect_ms;
-  bool may_begin = true, better_pending = false;
+  bool may_begin = true;
+  int64_t better_since = 0;  // the latest probe of a better trial
   for (Candidate* one : order) {
     if (one->state != Candidate::kNone || may_begin) advance(*one, now, 0);
     if (one->good_since) {
       const int64_t grace = std::get<0>(rank(one)) ? kGraceAfterStrike : kGrace;
-      if (!better_pending || now - one->good_since >= grace) return one;
+      if (now - std::min(better_since, one->good_since) >= grace) return one;
       may_begin = false;
     } else if (one->state != Candidate::kNone && !one->failures) {
-      better_pending = true;
+      better_since = std::max(better_since, one->state == Candidate::kProbing ? one->probed_at : now);
       const bool late = one->state == Candidate::kProbing ? now - one->probed_at >= patience
                                                           : after_failure && now - one->asked_at >= kSlowSetup;
       if (mode_ == Mode::kOneByOne && !late) may_begin = false;
@@ -81,6 +90,7 @@ Trials::Candidate* Trials::search(int64_t now, bool after_failure) {
 bool Trials::home_is_back(int64_t now, int64_t hold) {
   if (mode_ != Mode::kHome) end();
   mode_ = Mode::kHome;
+  strict_ = false;
   advance(home(), now, kRetryHome);
   return home().state == Candidate::kGood && now - home().good_since >= hold;
 }
@@ -97,7 +107,9 @@ void Trials::advance(Candidate& one, int64_t now, int64_t pause) {
     owner_.tell(open);
     one.state = Candidate::kAsked;  // for as long as it takes: a stopped peer answers later
     one.asked_at = now;
+    one.rounds = 0;
   } else if (one.state == Candidate::kConnecting) {
+    one.connected_at = now;
     if (const auto connected = one.path->connected()) *connected ? probe(one, now) : refused(one, now);
   } else if (one.state == Candidate::kGood) {
     if (now - one.probed_at >= kProbeEach) probe(one, now);
@@ -106,6 +118,9 @@ void Trials::advance(Candidate& one, int64_t now, int64_t pause) {
     for (verbs::Completion found; one.probes && one.path->poll(&found, 1) == 1; --one.probes)
       if (found.status) return fail(one, now + std::max(pause, kRetryRefused));
     if (!one.probes) {
+      // Only the first time: a lossy rail is better than none.
+      if (strict_ && !one.failures && ++one.rounds < kRounds && now - one.connected_at < kRoundsFor)
+        return probe(one, now);
       one.state = Candidate::kGood;
       if (!one.good_since) one.good_since = now;
       verdict.worked_at = now;

@@ -12,12 +12,12 @@ class Trials {
   struct Candidate {
     int own, peer;  // rails
     int preference;
-    int strikes = 0;  // recent failures as the connection's path
-    int64_t struck_at = 0;
+    int64_t struck_at = 0;  // when it last failed as the connection's path
 
     enum State { kNone, kAsked, kConnecting, kProbing, kGood } state = kNone;
     std::unique_ptr<Path> path{};
-    int64_t asked_at = 0, probed_at = 0, good_since = 0, retry_at = 0;
+    int64_t asked_at = 0, connected_at = 0, probed_at = 0, good_since = 0, retry_at = 0;
+    int rounds = 0;       // of probes that it has passed
     uint32_t probes = 0;  // under way
     int failures = 0;     // in this search
   };
@@ -44,8 +44,8 @@ class Trials {
   Candidate* search(int64_t now, bool after_failure);
   // Go on trying home; true once it has been good for `hold` ms.
   bool home_is_back(int64_t now, int64_t hold);
-  // The connection's path over this pair has failed.
-  void strike(Candidate& candidate, int64_t now);
+  // The connection's path over this pair has failed. `silent`: nothing tells at which end.
+  void strike(const Candidate& candidate, int64_t now, bool silent);
   void answered(const Notice& notice, int64_t now);
   // Drop all trials. `quietly`: the peer drops its own at the switch.
   void end(bool quietly = false);
@@ -62,6 +62,7 @@ class Trials {
   Owner& owner_;
   std::vector<Candidate> candidates_;
   enum class Mode { kIdle, kOneByOne, kAllAtOnce, kHome } mode_ = Mode::kIdle;
+  bool strict_ = false;  // a first trial must pass several rounds
 };
 
 }  // namespace cwsnap::rdma
