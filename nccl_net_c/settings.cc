@@ -14,6 +14,9 @@ namespace {
 
 constexpr int64_t kRdmaSuspect = 200;
 
+// NCCL drops even warnings of the subsystem NET, unless NCCL_DEBUG_SUBSYS names it. It shows INIT by default.
+constexpr unsigned long kShown = abi::kLogNet | 0x1;
+
 std::atomic<abi::Logger> the_logger{nullptr};
 
 std::string read_key() {
@@ -90,14 +93,14 @@ void set_logger(abi::Logger logger) {
 
 void warn(const std::string& message) {
   if (abi::Logger logger = the_logger)
-    logger(abi::kLogWarn, abi::kLogNet, "cwsnap", 0, "NET/cwsnap: %s", message.c_str());
+    logger(abi::kLogWarn, kShown, "cwsnap", 0, "NET/cwsnap: %s", message.c_str());
   else
     std::fprintf(stderr, "NET/cwsnap: %s\n", message.c_str());
 }
 
 void info(const std::string& message) {
   if (abi::Logger logger = the_logger)
-    logger(abi::kLogInfo, abi::kLogNet, "cwsnap", 0, "NET/cwsnap: %s", message.c_str());
+    logger(abi::kLogInfo, kShown, "cwsnap", 0, "NET/cwsnap: %s", message.c_str());
 }
 
 }  // namespace cwsnap
