@@ -36,7 +36,7 @@ int properties(int device, Properties* to) {
     to->maxCollBytes = all.maxCollBytes;
   }
   if constexpr (sizeof(Properties) >= sizeof(Properties11)) to->maxMultiRequestSize = all.maxMultiRequestSize;
-  if constexpr (sizeof(Properties) >= sizeof(Properties12)) to->railId = to->planeId = -1;
+  if constexpr (sizeof(Properties) >= sizeof(Properties12)) to->railId = all.railId, to->planeId = all.planeId;
   return kSuccess;
 }
 

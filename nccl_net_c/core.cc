@@ -114,14 +114,17 @@ int properties(int device, abi::Properties12* found) {
   const auto text = [](const std::string& one) { return one.empty() ? nullptr : const_cast<char*>(one.c_str()); };
   *found = {};
   found->ptrSupport = abi::kPointerHost;
+  found->railId = found->planeId = -1;
   if (over_rdma) {
     const rdma::Port& port = host->rdma->ports[host->rdma->shown[device]];
     found->name = text(port.device);
-    found->pciPath = text(port.pci_path);
+    found->pciPath = text(port.card_path);
     found->guid = port.guid;
-    found->ptrSupport |= (host->rdma->peer_memory ? abi::kPointerGpu : 0) | (port.dmabuf ? abi::kPointerDmabuf : 0);
+    found->ptrSupport |= (port.peer_memory ? abi::kPointerGpu : 0) | (port.dmabuf ? abi::kPointerDmabuf : 0);
     found->speed = port.speed;
-    found->port = port.number;
+    found->port = port.number_on_card;
+    found->railId = port.labels.rail;
+    found->planeId = port.labels.plane;
     found->maxComms = port.most_queue_pairs;
   } else {
     const Nic& nic = host->shown[device];
@@ -136,7 +139,6 @@ int properties(int device, abi::Properties12* found) {
   found->devices[0] = device;
   found->maxP2pBytes = found->maxCollBytes = abi::kMostBytes;
   found->maxMultiRequestSize = 1;
-  found->railId = found->planeId = -1;
   return abi::kSuccess;
 }
 

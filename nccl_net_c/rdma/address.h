@@ -15,6 +15,9 @@ struct PortAddress {
   uint8_t gid_index, mtu, ethernet, needs_grh, unused[2];
 };
 
+// Nothing if the entry is empty.
+std::optional<GidEntry> read_gid(verbs::Context* context, const Port& port, int index);
+
 // The port's address now; nothing if it is down or has none. A GID's index moves when a link flaps, so call it for
 // every path. `gid_hint`: the index of the last time, or -1; it saves reading the whole table.
 std::optional<PortAddress> find_address(verbs::Context* context, const Port& port, const Options& options,

@@ -32,19 +32,20 @@ Connection::~Connection() {
 
 int Connection::register_memory(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset,
                                 void** handle) {
-  RailSet refused = 0;
-  std::string why;
-  Memory* memory = transport.registry.add(data, size, kind, dmabuf, offset, rails_ & ~refused_, refused, why);
-  const std::string what = " can't register " + std::to_string(size) + " bytes: " + why;
-  if (!memory || (refused & only(home_))) {  // NCCL may try another way
-    warn(transport.ports[home_].name + what);
+  std::map<int, std::string> refused;
+  Memory* memory = transport.registry.add(data, size, kind, dmabuf, offset, rails_ & ~refused_, refused);
+  if (!memory) return abi::kSystemError;
+  const std::string what = " can't register " + std::to_string(size) + " bytes of " +
+                           (kind == Memory::kGpu ? "GPU" : "host") + " memory: ";
+  if (refused.count(home_)) {  // NCCL may try another way
+    warn(transport.ports[home_].name + what + refused[home_]);
     transport.registry.remove(memory);
     return abi::kSystemError;
   }
-  for (int rail = 0; rail < kMostRails; ++rail)
-    if (refused & only(rail))
-      warn(transport.ports[rail].name + " is no backup for " + transport.ports[home_].name + ": it" + what);
-  refused_ |= refused;
+  for (const auto& [rail, why] : refused) {
+    warn(transport.ports[rail].name + " is no backup for " + transport.ports[home_].name + ": it" + what + why);
+    refused_ |= only(rail);
+  }
   *handle = memory;
   return abi::kSuccess;
 }

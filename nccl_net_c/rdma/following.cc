@@ -30,7 +30,7 @@ void ReceiveEnd::open_trial(const Notice& notice) {
   const Endpoint& peer = notice.endpoint;
   if (notice.sender_rail < kMostRails && may_use(notice.receiver_rail) && peer.count - 1 < kMostQueuePairs) {
     auto& trial = trials_[{notice.sender_rail, notice.receiver_rail}];
-    trial = Path::make(*transport.rails[notice.receiver_rail], transport.options, {peer.count, kSlots, kSlots + 1},
+    trial = Path::make(*transport.rails[notice.receiver_rail], transport.receiver_options, {peer.count, kSlots, kSlots + 1},
                        notice.path, *mailbox_memory_, peer.traffic_class);
     if (trial) trial->begin_connect(peer, [&shared = transport] { shared.hurry(); });
   }
@@ -68,7 +68,7 @@ void ReceiveEnd::switch_to(uint64_t id) {
   answer.path = path_id_ = id;
   {
     const std::lock_guard inside(gate_);
-    if (next && transport.reaches_gpus(next->rail))
+    if (next && transport.needs_flusher(next->rail))
       flusher_.prepare_rail(next->rail, transport.options, *mailbox_memory_);
     replace_path(std::move(next));
     answer.count = granted_;
@@ -97,7 +97,7 @@ bool ReceiveEnd::on_tick(int64_t now) {
     const std::lock_guard inside(gate_);
     flusher_.expire(now, suspect);
   }
-  if (path_ && transport.reaches_gpus(path_->rail) && !flusher_.has(path_->rail) &&
+  if (path_ && transport.needs_flusher(path_->rail) && !flusher_.has(path_->rail) &&
       now - flusher_made_at_ >= kRemakeFlusher) {
     const std::lock_guard inside(gate_);
     flusher_.prepare_rail(path_->rail, transport.options, *mailbox_memory_);

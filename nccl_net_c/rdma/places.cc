@@ -36,12 +36,13 @@ Places find_places(const Options& options) {
   add_absent(now.ports, before);
   const auto rank = [&](int number) {
     const bool was_shown = std::count(before.shown.begin(), before.shown.end(), number);
-    return std::tuple(!now.ports[number].active, !was_shown, number);
+    return std::tuple(now.ports[number].spare, !now.ports[number].active, !was_shown, number);
   };
   now.shown.resize(now.ports.size());
   std::iota(now.shown.begin(), now.shown.end(), 0);
   std::sort(now.shown.begin(), now.shown.end(), [&](int one, int other) { return rank(one) < rank(other); });
-  const size_t active = std::count_if(now.ports.begin(), now.ports.end(), [](const Port& one) { return one.active; });
+  const size_t active =
+      std::count_if(now.ports.begin(), now.ports.end(), [](const Port& one) { return one.active && !one.spare; });
   now.shown.resize(before.shown.empty() ? active : before.shown.size());
   std::sort(now.shown.begin(), now.shown.end());
   // A port that is down reports the lowest speed, by which NCCL would plan until the next take.

@@ -3,6 +3,7 @@
 
 #include <future>
 #include <list>
+#include <set>
 
 #include "../loop.h"
 #include "address.h"
@@ -26,7 +27,11 @@ class Rail : public Watcher {
   // Do work that may block in another thread. `close` waits for it.
   void in_background(const std::function<void()>& work);
   bool usable() const { return context && up && !fatal && !disabled; }
+  // False once the device has failed, even before its event has come.
+  bool answers() const;
   std::optional<PortAddress> address(const Options& options);
+  // Warn, but of each thing only once: what fails is tried again and again.
+  void complain(const std::string& what);
   void ready(uint32_t events) override;
 
   const int number;
@@ -44,6 +49,7 @@ class Rail : public Watcher {
   const std::function<void()> changed_;
   int gid_hint_ = -1;
   std::list<std::future<void>> background_;
+  std::set<std::string> complaints_;
 };
 
 }  // namespace cwsnap::rdma

@@ -95,7 +95,7 @@ int ReceiveEnd::test(Pending& request, int* done, int* sizes) {
 int ReceiveEnd::flush(int count, void** data, const int* sizes, void** memories, void** request) {
   *request = nullptr;
   while (count && !sizes[count - 1]) --count;
-  if (!count) return abi::kSuccess;
+  if (!count || !transport.options.flush) return abi::kSuccess;
   for (size_t tried = 0; flushes_[next_flush_ % kSlots].busy; ++next_flush_)
     if (++tried == kSlots) return abi::kInvalidUsage;
   Flush& flush = flushes_[next_flush_++ % kSlots];

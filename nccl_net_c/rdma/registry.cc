@@ -8,6 +8,8 @@
 #include <cstring>
 #include <utility>
 
+#include "../settings.h"
+
 namespace cwsnap::rdma {
 
 bool Registry::enter(Memory& memory, const Rail& rail, int dmabuf) const {
@@ -28,31 +30,33 @@ bool Registry::enter(Memory& memory, const Rail& rail, int dmabuf) const {
 }
 
 Memory* Registry::add(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset, RailSet rails,
-                      RailSet& refused, std::string& why) {
+                      std::map<int, std::string>& refused) {
   const auto page = static_cast<uintptr_t>(sysconf(_SC_PAGESIZE));
   const uintptr_t begin = reinterpret_cast<uintptr_t>(data) & -page;
   const uintptr_t end = (reinterpret_cast<uintptr_t>(data) + std::max<size_t>(size, 1) + page - 1) & -page;
   const std::lock_guard lock(mutex_);
   auto memory = std::find_if(all_.begin(), all_.end(), [&](const Memory& one) {
-    return one.address == begin && one.size == end - begin && one.kind == kind && (one.dmabuf < 0) == (dmabuf < 0);
+    return one.address <= begin && end <= one.address + one.size && one.kind == kind &&
+           (one.dmabuf < 0) == (dmabuf < 0);
   });
   if (memory == all_.end()) {
     const int copy = dmabuf < 0 ? -1 : fcntl(dmabuf, F_DUPFD_CLOEXEC, 0);
     if (dmabuf >= 0 && copy < 0) {
-      why = std::strerror(errno);
+      warn(std::string("can't keep a dmabuf's descriptor: ") + std::strerror(errno));
       return nullptr;
     }
     Loop::close_in_children(copy, true);
-    memory = all_.insert(all_.end(), {begin, end - begin, kind, copy, offset});
+    memory = all_.insert(all_.end(), {begin, end - begin, kind, copy, offset & -page});
   }
   ++memory->users;
   for (const auto& rail : rails_) {
     if (!(rails & only(rail->number))) continue;
-    if (!rail->pd || enter(*memory, *rail, memory->dmabuf)) {
+    const bool entered = rail->pd && enter(*memory, *rail, memory->dmabuf);
+    const int error = errno;
+    if (entered || !rail->pd || !rail->answers()) {  // a device that has failed gets it when it is opened anew
       memory->wanted |= only(rail->number);
     } else {
-      refused |= only(rail->number);
-      why = std::strerror(errno) + std::string(errno == ENOMEM ? "; is `ulimit -l` unlimited?" : "");
+      refused.emplace(rail->number, verbs::reason(error));
     }
   }
   return &*memory;
@@ -73,6 +77,8 @@ bool Registry::open(Rail& rail) {
   if (!rail.open()) return false;
   for (Memory& memory : all_) {
     if (!(memory.wanted & only(rail.number)) || enter(memory, rail, memory.dmabuf)) continue;
+    rail.complain("stays closed, because it can't register the job's memory: " + verbs::reason(errno));
+    rail.fatal = true;
     close_locked(rail);
     return false;
   }

@@ -32,9 +32,9 @@ class Registry {
   Registry(const Rails& rails, const Options& options) : rails_(rails), options_(options) {}
 
   // Register a buffer, or find a registration that covers it. `refused` gets the open rails of `rails` that can't
-  // register it, and `why` the reason. `dmabuf`: -1 for none.
+  // register it, each with its reason. `dmabuf`: -1 for none.
   Memory* add(void* data, size_t size, Memory::Kind kind, int dmabuf, uint64_t offset, RailSet rails,
-              RailSet& refused, std::string& why);
+              std::map<int, std::string>& refused);
   void remove(Memory* memory);
 
   // From the loop's thread. Open a rail and register all that is meant for it; false if that fails.

@@ -35,16 +35,15 @@ class Transport : public Watcher {
   void hurry();
   // Whether a connection that has lost its path should try all others at once. One does, for all.
   bool may_try_all(int64_t now);
-  bool reaches_gpus(const Rail& rail) const { return peer_memory || rail.port.dmabuf; }
+  bool needs_flusher(const Rail& rail) const { return options.flush && (rail.port.peer_memory || rail.port.dmabuf); }
   std::string describe() const;  // the members of a JSON list
   void ready(uint32_t events) override;
 
   const Settings& settings;
-  const Options options;
+  const Options options, receiver_options = options.for_receivers();
   Rails rails;
   std::vector<Port> ports;      // as at the start, or at a `resume` without connections
   std::vector<int> shown;       // the rail of each of NCCL's devices
-  const bool peer_memory = has_peer_memory();
   Registry registry{rails, options};
   Verdict verdicts[kMostRails][kMostRails];
   std::array<unsigned, kMostRails> homed{};  // how many senders each rail has been the home of

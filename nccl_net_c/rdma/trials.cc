@@ -34,7 +34,7 @@ void Trials::plan(const std::vector<int>& own, int peer_home, RailSet peer_rails
   const int backups = static_cast<int>(own.size()) - 1;
   for (int i = 0; i < backups; ++i) {
     const int rail = own[1 + (i + turn) % backups];
-    const bool far = transport_.ports[rail].numa_node != transport_.ports[home].numa_node;
+    const bool far = transport_.ports[rail].socket != transport_.ports[home].socket;
     const int preference = 1 + i + (far ? 4 * kMostRails : 0);
     if (routed) add(rail, peer_home, preference);
     add(rail, rail, preference + 2 * kMostRails);

@@ -1,8 +1,11 @@
 #include "verbs.h"
 
 #include <dlfcn.h>
+#include <sys/resource.h>
 
+#include <cerrno>
 #include <cstdio>
+#include <cstring>
 #include <fstream>
 #include <stdexcept>
 #include <string>
@@ -47,6 +50,7 @@ Library load() {
   cached_list = std::exchange(found.get_device_list, list_with_present_names);
   find(found.reg_mr_iova2, "reg_mr_iova2", false);
   find(found.reg_dmabuf_mr, "reg_dmabuf_mr", false);
+  find(found.query_port_speed, "query_port_speed", false);
 
   // Before Linux 5.12, a fork would leave the NIC with the child's copy of a registered page.
   int (*fork_status)(), (*fork_init)();
@@ -61,6 +65,23 @@ Library load() {
 const Library& library() {
   static const Library loaded = load();
   return loaded;
+}
+
+int query_port(Context* context, uint8_t number, PortAttr& found) {
+  found = {};
+  const auto* extended =
+      reinterpret_cast<ExtendedContext*>(reinterpret_cast<char*>(context) - offsetof(ExtendedContext, context));
+  if (context->abi_compat == UINTPTR_MAX && extended->sz >= sizeof *extended && extended->query_port)
+    return extended->query_port(context, number, &found, sizeof found);
+  return library().query_port(context, number, &found);
+}
+
+std::string reason(int error) {
+  rlimit locked{};
+  getrlimit(RLIMIT_MEMLOCK, &locked);
+  if ((error != ENOMEM && error != EPERM) || locked.rlim_cur == RLIM_INFINITY) return std::strerror(error);
+  return std::strerror(error) + (". This process may lock only " + std::to_string(locked.rlim_cur / 1024)) +
+         " KiB: start it with `ulimit -l unlimited`, or its container with `--ulimit memlock=-1`";
 }
 
 }  // namespace cwsnap::verbs

@@ -2,14 +2,17 @@
 // that neither a build nor a job over TCP needs rdma-core. Structures that only the library allocates are cut short.
 #pragma once
 
+#include <pthread.h>
+
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <string>
 
 namespace cwsnap::verbs {
 
 constexpr int kPortActive = 4;
-constexpr uint8_t kLinkEthernet = 2, kPortNeedsGrh = 1;
+constexpr uint8_t kLinkInfiniBand = 1, kLinkEthernet = 2, kPortNeedsGrh = 1;
 constexpr int kReliableConnection = 2;
 constexpr int kForkDisabled = 0;
 enum Access : unsigned { kLocalWrite = 1, kRemoteWrite = 2, kRemoteRead = 4, kRelaxedOrdering = 1 << 20 };
@@ -116,7 +119,17 @@ struct Context {
   int (*post_send)(Qp*, SendRequest*, SendRequest**);
   int (*post_recv)(Qp*, ReceiveRequest*, ReceiveRequest**);
   void* after[5];
-  int cmd_fd, async_fd;
+  int cmd_fd, async_fd, num_comp_vectors;
+  pthread_mutex_t mutex;
+  uintptr_t abi_compat;  // all ones if it is part of an ExtendedContext
+};
+
+// It grows at its start, and `sz` says how far.
+struct ExtendedContext {
+  int (*query_port)(Context*, uint8_t, PortAttr*, size_t);
+  void* others[38];
+  size_t sz;
+  Context context;
 };
 
 struct Qp {
@@ -192,9 +205,16 @@ struct Library {
   // Null in older releases.
   Region* (*reg_mr_iova2)(Pd*, void*, size_t, uint64_t, unsigned);
   Region* (*reg_dmabuf_mr)(Pd*, uint64_t, size_t, uint64_t, int, int);
+  int (*query_port_speed)(Context*, uint32_t, uint64_t*);
 };
 
 // Loads the library at the first call, for good. Throws std::runtime_error with a message for the user.
 const Library& library();
+
+// Returns 0 or an error. The library's function of this name leaves out the newer fields, such as XDR's speed.
+int query_port(Context* context, uint8_t number, PortAttr& found);
+
+// An errno of the library in words, with the limit of locked memory if that may be the cause.
+std::string reason(int error);
 
 }  // namespace cwsnap::verbs
