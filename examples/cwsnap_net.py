@@ -35,9 +35,12 @@ class Plugin:
     """A net plugin, loaded as NCCL does it.
 
     :param version: of the interface: 6, 8, 10, 11 or 12.
+    :param traffic_class: of NCCL's communicator, from version 10 on; -1 for none.
     """
 
-    def __init__(self, path: Path | str, version: int = 11) -> None:
+    def __init__(self, path: Path | str, version: int = 11, traffic_class: int = -1) -> None:
+        self._config = ctypes.byref(ctypes.c_int(traffic_class))
+        self._context = ctypes.c_void_p()
         self.library = ctypes.CDLL(str(path))
         self.version = version
         table = ctypes.addressof(ctypes.c_char.in_dll(self.library, f"ncclNetPlugin_v{version}"))
@@ -50,8 +53,7 @@ class Plugin:
         }
         self._size = ctypes.c_size_t if version >= 10 else ctypes.c_int
         if version >= 11:
-            context = ctypes.c_void_p()
-            self._call("init", ctypes.byref(context), ctypes.c_uint64(1), _NULL, _NULL, _NULL)
+            self._call("init", ctypes.byref(self._context), ctypes.c_uint64(1), self._config, _NULL, _NULL)
         elif version == 10:
             self._call("init", _NULL, _NULL)
         else:
@@ -63,7 +65,7 @@ class Plugin:
 
     def finalize(self) -> None:
         if self.version >= 11:
-            self._call("finalize", _NULL)
+            self._call("finalize", self._context)
 
     def devices(self) -> int:
         count = ctypes.c_int()
@@ -80,7 +82,7 @@ class Plugin:
         """The handle that the peer needs to connect, and the listener."""
         handle = ctypes.create_string_buffer(HANDLE_BYTES)
         listener = ctypes.c_void_p()
-        context = [_NULL] if self.version >= 11 else []
+        context = [self._context] if self.version >= 11 else []
         self._call("listen", *context, ctypes.c_int(device), handle, ctypes.byref(listener))
         return handle.raw, listener
 
@@ -88,8 +90,8 @@ class Plugin:
         """A function to call until it returns the sending communicator."""
         state = ctypes.create_string_buffer(handle, HANDLE_BYTES)
         device_handle = [_NULL] if self.version >= 8 else []
-        before = [_NULL] if self.version >= 11 else []
-        config = [_NULL] if self.version == 10 else []
+        before = [self._context] if self.version >= 11 else []
+        config = [self._config] if self.version == 10 else []
 
         def attempt() -> ctypes.c_void_p | None:
             comm = ctypes.c_void_p()

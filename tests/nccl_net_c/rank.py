@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import pickle
 import sys
 from collections.abc import Callable, Sequence
@@ -15,7 +16,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from examples.cwsnap_net import NetError, Plugin
+from examples.cwsnap_net import CUDA, HOST, NetError, Plugin
 
 ARENA = 32 << 20
 UNWRITTEN = b"?"
@@ -24,10 +25,18 @@ UNWRITTEN = b"?"
 class Arena:
     """The registered memory of a communicator. No place is used twice, so that a late write shows."""
 
-    def __init__(self, plugin: Plugin, comm: ctypes.c_void_p) -> None:
-        self.memory = mmap.mmap(-1, ARENA, mmap.MAP_PRIVATE)
+    def __init__(self, plugin: Plugin, comm: ctypes.c_void_p, kind: str = "host") -> None:
+        """:param kind: `host`, or GPU memory as `peer` or `dmabuf`."""
+        fd = os.memfd_create("dmabuf") if kind == "dmabuf" else -1
+        if fd >= 0:
+            os.ftruncate(fd, ARENA)
+        self.memory = mmap.mmap(fd, ARENA, mmap.MAP_PRIVATE if fd < 0 else mmap.MAP_SHARED)
         self.start = self.free = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
-        self.region = plugin.register(comm, self.start, ARENA)
+        if fd < 0:
+            self.region = plugin.register(comm, self.start, ARENA, HOST if kind == "host" else CUDA)
+        else:
+            self.region = plugin.register_dmabuf(comm, self.start, ARENA, fd)
+            os.close(fd)  # at once, as NCCL does
 
     def put(self, content: bytes) -> int:
         address, self.free = self.free, self.free + len(content)
@@ -46,8 +55,8 @@ class Calls:
         self._open: dict[int, tuple[int, ctypes.c_void_p]] = {}
         self._results: list[list[int] | int | None] = []
 
-    def init(self) -> None:
-        self._plugin = Plugin(sys.argv[1], int(sys.argv[2]))
+    def init(self, traffic_class: int = -1) -> None:
+        self._plugin = Plugin(sys.argv[1], int(sys.argv[2]), traffic_class)
 
     def plugin(self, method: str, *arguments: Any) -> Any:
         return getattr(self._plugin, method)(*arguments)
@@ -65,6 +74,17 @@ class Calls:
     def accept(self, listener: int) -> int | None:
         return self._adopt(self._plugin.accept(ctypes.c_void_p(listener)))
 
+    def use_memory(self, comm: int, kind: str) -> None:
+        """Give an idle communicator another arena."""
+        old, self._arenas[comm] = self._arenas[comm], Arena(self._plugin, ctypes.c_void_p(comm), kind)
+        self._plugin.deregister(ctypes.c_void_p(comm), old.region)
+
+    def register(self, comm: int, address: int, size: int) -> int | None:
+        return self._plugin.register(ctypes.c_void_p(comm), address, size).value
+
+    def deregister(self, comm: int, region: int) -> None:
+        self._plugin.deregister(ctypes.c_void_p(comm), ctypes.c_void_p(region))
+
     def put(self, comm: int, content: bytes) -> int:
         return self._arenas[comm].put(content)
 
@@ -80,6 +100,10 @@ class Calls:
 
     def irecv(self, comm: int, buffers: Sequence[tuple[int, int, int]]) -> int | None:
         return self._note(comm, self._plugin.irecv(ctypes.c_void_p(comm), buffers, self._arenas[comm].region))
+
+    def iflush(self, comm: int, buffers: Sequence[tuple[int, int]]) -> int | None:
+        region = self._arenas[comm].region
+        return self._note(comm, self._plugin.iflush(ctypes.c_void_p(comm), buffers, region))
 
     def poll(self) -> None:
         """Test every open request once, as NCCL's proxy does."""
