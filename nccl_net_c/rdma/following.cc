@@ -71,6 +71,7 @@ void ReceiveEnd::switch_to(uint64_t id) {
     if (next && transport.needs_flusher(next->rail))
       flusher_.prepare_rail(next->rail, transport.options, *mailbox_memory_);
     replace_path(std::move(next));
+    transport.close_failed();  // the fence, if the queue pairs could not be destroyed
     answer.count = granted_;
     for (uint64_t number = granted_ - std::min<uint64_t>(granted_, kSlots); number < granted_; ++number) {
       const Receive& receive = receives_[number % kSlots];

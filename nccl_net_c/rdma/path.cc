@@ -1,6 +1,7 @@
 #include "path.h"
 
 #include <algorithm>
+#include <cerrno>
 #include <chrono>
 #include <thread>
 
@@ -29,21 +30,25 @@ std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape
   fill_random(&own.psn, 3);  // queue pair numbers are reused, and a late packet must not fit the next one
   // After an error, every request comes back.
   const int completions = static_cast<int>(shape.queue_pairs * (shape.sends + shape.receives));
-  if (!(path->cq_ = ibv.create_cq(rail.context, completions, nullptr, nullptr, 0))) return nullptr;
+  const auto refused = [&rail](int error) {
+    rail.complain("can't make a queue pair: " + verbs::reason(error));
+    return nullptr;
+  };
+  if (!(path->cq_ = ibv.create_cq(rail.context, completions, nullptr, nullptr, 0))) return refused(errno);
   while (own.count < shape.queue_pairs) {
     verbs::QpInitAttr wanted{
         nullptr, path->cq_, path->cq_, nullptr, {shape.sends, shape.receives, 1, 1, 0}, verbs::kReliableConnection, 0};
     verbs::Qp* made = ibv.create_qp(rail.pd, &wanted);
-    if (!made) return nullptr;
+    if (!made) return refused(errno);
     path->queue_pairs_[own.count] = made;
     own.queue_pairs[own.count++] = made->qp_num;
     verbs::QpAttr first{};
     first.qp_state = verbs::kInit;
-    first.pkey_index = static_cast<uint16_t>(options.pkey_index);
+    first.pkey_index = static_cast<uint16_t>(rail.port.ethernet ? 0 : options.pkey_index);
     first.port_num = rail.port.number;
     first.qp_access_flags = verbs::kRemoteWrite | verbs::kRemoteRead;
-    if (ibv.modify_qp(made, &first, verbs::kState | verbs::kPkeyIndex | verbs::kPort | verbs::kAccessFlags))
-      return nullptr;
+    const int mask = verbs::kState | verbs::kPkeyIndex | verbs::kPort | verbs::kAccessFlags;
+    if (const int error = ibv.modify_qp(made, &first, mask)) return refused(error);
   }
   return path;
 }
@@ -51,6 +56,10 @@ std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape
 // The function does not refer to this Path, which it may outlive.
 std::function<bool()> Path::connector(const Endpoint& to) {
   using namespace verbs;
+  if (to.address.ethernet != own.address.ethernet)
+    rail.complain(std::string(own.address.ethernet ? "is RoCE, and a peer's port is InfiniBand"
+                                                   : "is InfiniBand, and a peer's port is RoCE") +
+                  ". Choose ports of one kind with NCCL_IB_HCA");
   if (to.count != own.count || to.address.ethernet != own.address.ethernet) return [] { return false; };
   peer = to;
   QpAttr facts{};
@@ -63,11 +72,14 @@ std::function<bool()> Path::connector(const Endpoint& to) {
   facts.rnr_retry = kForEver;
   facts.timeout = static_cast<uint8_t>(options_.timeout);
   facts.retry_cnt = static_cast<uint8_t>(options_.retries);
-  return [facts, to, ours = queue_pairs_]() mutable {
+  return [facts, to, ours = queue_pairs_, &rail = rail]() mutable {
     for (uint32_t i = 0; i < to.count; ++i) {
       const auto move_to = [&](QpState state, int mask) {
         facts.qp_state = state;
-        return !library().modify_qp(ours[i], &facts, kState | mask);
+        const int error = library().modify_qp(ours[i], &facts, kState | mask);
+        if (error == ETIMEDOUT || error == ENETUNREACH || error == EHOSTUNREACH)
+          rail.complain("has no route to a peer's address, or no answer to ARP");
+        return !error;
       };
       facts.dest_qp_num = to.queue_pairs[i];
       if (!move_to(kReadyToReceive, kAddressVector | kPathMtu | kPeerQp | kReceivePsn | kMostPeerReads | kRnrTimer) ||

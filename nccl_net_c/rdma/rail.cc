@@ -57,12 +57,15 @@ void Rail::in_background(const std::function<void()>& work) {
   } catch (const std::system_error&) {  // the job has no thread left
     work();
   }
+}
+
 bool Rail::answers() const {
   verbs::PortAttr facts;
   return !verbs::query_port(context, port.number, facts);
 }
 
 void Rail::complain(const std::string& what) {
+  const std::lock_guard lock(complaining_);
   if (complaints_.insert(what).second) warn(port.name + " " + what);
 }
 

@@ -30,7 +30,7 @@ class Rail : public Watcher {
   // False once the device has failed, even before its event has come.
   bool answers() const;
   std::optional<PortAddress> address(const Options& options);
-  // Warn, but of each thing only once: what fails is tried again and again.
+  // Warn, but of each thing only once: what fails is tried again and again. From any thread.
   void complain(const std::string& what);
   void ready(uint32_t events) override;
 
@@ -49,6 +49,7 @@ class Rail : public Watcher {
   const std::function<void()> changed_;
   int gid_hint_ = -1;
   std::list<std::future<void>> background_;
+  std::mutex complaining_;
   std::set<std::string> complaints_;
 };
 

@@ -53,6 +53,7 @@ void Transport::add(Connection* connection, RailSet used) {
 
 void Transport::remove(Connection* connection, RailSet used) {
   connections_.erase(connection);
+  close_failed();
   for (auto& rail : rails) {
     if (!(used & only(rail->number)) || --rail->users) continue;
     registry.close(*rail);
@@ -67,6 +68,16 @@ void Transport::open_rails(int64_t now) {
   for (auto& rail : rails)
     if (rail->users && !rail->context && !resting_ && now >= rail->open_at && !registry.open(*rail))
       rail->open_at = now_ms() + kReopen;
+}
+
+void Transport::close_failed() {
+  for (auto& rail : rails) {
+    if (!rail->fatal) continue;
+    warn(rail->port.name + " has failed; it is opened anew when that is possible");
+    for (Connection* connection : connections_) connection->leave(*rail);
+    registry.close(*rail);
+    rail->open_at = now_ms() + kReopen;
+  }
 }
 
 void Transport::rest() {
@@ -126,16 +137,11 @@ void Transport::tick() {
   if (resting_) return set_timer(0);
   const int64_t now = now_ms(), missed = now - ticked_at_ > kStall ? now - ticked_at_ : 0;
   ticked_at_ = now;
-  for (auto& rail : rails) {
-    if (!rail->fatal) continue;
-    warn(rail->port.name + " has failed; it is opened anew when that is possible");
-    for (Connection* connection : connections_) connection->leave(*rail);
-    registry.close(*rail);
-    rail->open_at = now + kReopen;
-  }
+  close_failed();
   open_rails(now);
   bool urgent = false;
   for (Connection* connection : connections_) urgent |= connection->tick(now, missed);
+  close_failed();
   set_timer(urgent ? kUrgentTick : kUsualTick);  // which also clears the last expiry
 }
 

@@ -29,6 +29,8 @@ class Transport : public Watcher {
   void remove(Connection* connection, RailSet rails);
   void rest();
   void resume();
+  // Close the devices that have failed. That also ends the queue pairs that could not be destroyed.
+  void close_failed();
   // Throws std::runtime_error if there is no such rail.
   void set_disabled(const std::string& name, bool disabled);
   // Run the slow path now, and not only at the next tick. From any thread.

@@ -25,6 +25,7 @@
 	X(fail_acked)  /* an error completion, though all has arrived */ \
 	X(fail_recvs)  /* an error completion at the receiver, after the data was placed */ \
 	X(fatal)       /* open contexts fail for ever, and opening fails while it is set */ \
+	X(late_events) /* the event of `fatal` is held back while this is set */ \
 	X(unlisted)    /* the device is missing from the list */ \
 	X(reg_limit)   /* registering more bytes than this at once fails */ \
 	X(fatal_flushes) X(fail_destroy) X(slow_destroy_ms) X(slow_connect_ms) X(fail_open) X(fail_reg) X(fail_dmabuf) \
@@ -32,6 +33,7 @@
 #define FABRIC_PROPERTIES(X) \
 	X(rail) X(routed) X(roce) X(port_number) X(first_port) X(mtu) X(speed) X(width) X(lid) \
 	X(pkey0) X(pkey1) X(pkey2) X(pkey3) X(no_dmabuf) X(max_qp) X(gid_changes) X(grh_required) \
+	X(port_speed)  /* in 100 Mbit/s, for ibv_query_port_speed; 0: the driver lacks that call */ \
 	X(purge_cq)    /* destroying a queue pair removes its completions, as mlx5 does and soft-RoCE does not */
 #define FABRIC_COUNTERS(X) \
 	X(tx_packets) X(tx_bytes) X(rx_bytes) X(dropped) X(retransmits) X(posted_sends) X(posted_recvs) \

@@ -487,6 +487,7 @@ bool is_dead(ibv_context* verbs) {
   Context* context = own(verbs);
   int device = context->device->first_port;
   if (!context->dead && raised(device, K_fatal) != context->deaths) {
+    if (knob(device, K_late_events)) return true;
     context->dead = true;
     tell_port(context, IBV_EVENT_DEVICE_FATAL, 0);
     for (auto& [key, qp] : self.qps)

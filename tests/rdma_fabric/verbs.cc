@@ -426,6 +426,11 @@ int ibv_query_port(ibv_context* context, uint8_t port, _compat_ibv_port_attr* at
   return query_port(context, port, reinterpret_cast<ibv_port_attr*>(attr), offsetof(ibv_port_attr, port_cap_flags2));
 }
 
+int ibv_query_port_speed(ibv_context* context, uint32_t number, uint64_t* speed) {
+  int port = port_of(context, number);
+  return port >= 0 && (*speed = knob(port, K_port_speed)) ? 0 : EOPNOTSUPP;
+}
+
 int ibv_query_gid(ibv_context* context, uint8_t number, int index, ibv_gid* gid) {
   Lock lock(self.mutex);
   int port = port_of(context, number);
