@@ -152,14 +152,14 @@ def test_devices_are_reported_as_nccl_reports_them(make: Make) -> None:
 def test_nccl_ib_hca(make: Make) -> None:
     cluster = make([Nic("mlx5_1"), Nic("mlx5_1", port=2), Nic("mlx5_10"), Nic("mlx5_bond_0")])
     for typed, expected in {
-        "mlx5": "mlx5_1:1 mlx5_1:2 mlx5_10:1 mlx5_bond_0:1",
-        "mlx5_1:1,": "mlx5_1:1 mlx5_10:1",
-        "=mlx5_1:2,mlx5_bond_0": "mlx5_1:2 mlx5_bond_0:1",
-        "^mlx5_1": "mlx5_bond_0:1",
-        "^=mlx5_1,mlx5_bond": "mlx5_10:1 mlx5_bond_0:1",
+        "mlx5": "mlx5_1 mlx5_1:2 mlx5_10 mlx5_bond_0",
+        "mlx5_1:1,": "mlx5_1 mlx5_10",
+        "=mlx5_1:2,mlx5_bond_0": "mlx5_1:2 mlx5_bond_0",
+        "^mlx5_1": "mlx5_bond_0",
+        "^=mlx5_1,mlx5_bond": "mlx5_10 mlx5_bond_0",
     }.items():
-        found = devices(cluster.start("a", NCCL_IB_HCA=typed))
-        assert [one.name for one in found] == [name.split(":")[0] for name in expected.split()], typed
+        found = cluster.start("a", NCCL_IB_HCA=typed).ask("stats")["nics"]
+        assert [one["nic"] for one in found] == expected.split(), typed
     labelled = devices(cluster.start("a", NCCL_IB_HCA="=mlx5_10::3:1,mlx5_bond_0"))
     assert [(one.rail, one.plane) for one in labelled] == [(3, 1), (-1, -1)]
 
@@ -207,7 +207,9 @@ def test_a_spare_that_nccl_does_not_see(make: Make) -> None:
     cluster.fabric.set("b/mlx5_1", down=1)
     settle(connection, "mlx5_0")
     assert "names no RDMA port" in cluster.start("a", CWSNAP_NET_BACKUPS="mlx_0").log.read_text()
-    assert "no backup" in cluster.start("a", NCCL_IB_HCA="mlx5_1", CWSNAP_NET_BACKUPS="^mlx5_2").log.read_text()
+    assert (
+        "no backup" in cluster.start("a", NCCL_IB_HCA="mlx5_1", CWSNAP_NET_BACKUPS="^mlx5_2").log.read_text()
+    )
 
 
 def test_refusals_without_a_library_or_a_port(make: Make, tmp_path: Path) -> None:
@@ -243,14 +245,19 @@ def test_attributes_on_roce(make: Make, variables: str, expected: str) -> None:
     connection = cluster.connect(**dict(f"NCCL_IB_{word}".split("=") for word in variables.split()))
     connection.carry(b"x" * 5000)
     for port in ("a/mlx5_0", "b/mlx5_0"):
-        assert set(expected.split()) <= {f"{name}={value}" for name, value in connected(cluster, port).items()}
+        assert set(expected.split()) <= {
+            f"{name}={value}" for name, value in connected(cluster, port).items()
+        }
     assert connection.sender.log.read_text() == ""
 
 
 @pytest.mark.parametrize("version", [10, 11, 12])
 def test_the_traffic_class_of_a_communicator(make: Make, version: int) -> None:
     cluster = make()
-    for variables, expected in (({}, (5, 5, 5)), ({"NCCL_IB_TC": "52", "NCCL_IB_FIFO_TC": "84"}, (5, 52, 84))):
+    for variables, expected in (
+        ({}, (5, 5, 5)),
+        ({"NCCL_IB_TC": "52", "NCCL_IB_FIFO_TC": "84"}, (5, 52, 84)),
+    ):
         cluster.ranks.append(sender := Rank(cluster.fabric, "a", version, **variables))
         sender.init(5)
         Connection(sender, cluster.start("b", version, **variables)).carry()
@@ -314,7 +321,7 @@ def test_addresses_on_infiniband(make: Make) -> None:
     way = connected(cluster)
     assert (way["dlid"], way["is_global"], way["sgid_index"], way["dgid"]) == (4, 1, 0, "fe80::c0de:4")
 
-    # Behind a router, the second GID has the subnet's number and a LID for others. The stand-in has no router.
+    # Behind a router, the second GID has the subnet and a LID for others. The stand-in has no router.
     fabric.set("*", grh_required=0)
     fabric.set("b/mlx5_1", lid=0x77)
     fabric.set_gids("a/mlx5_1", [("fe80::a", 1), ("fec0:0:66:1::a", 1)])
@@ -350,7 +357,7 @@ def test_the_choice_of_a_gid(make: Make, variables: dict[str, str], index: int) 
     assert warned == ("NCCL_IB_GID_INDEX" in variables)
 
 
-@pytest.mark.parametrize("named", ["", "3"])
+@pytest.mark.parametrize("named", [pytest.param("", marks=pytest.mark.slow), "3"])
 def test_a_gid_that_moves_in_a_flap(make: Make, named: str) -> None:
     cluster = make()
     connection = cluster.connect(NCCL_IB_GID_INDEX=named)
@@ -367,7 +374,7 @@ def test_why_no_path_can_be_made_is_said_once(make: Make) -> None:
     with Cluster(Fabric(make().fabric.folder / "mixed", nics)) as cluster:
         cluster.fabric.set_gids("a/mlx5_1", [])
         cluster.fabric.set("a/mlx5_2", fail_create_qp=-1)
-        sender, receiver = cluster.start("a"), cluster.start("b")
+        sender, receiver = cluster.start("a", CWSNAP_NET_ROUTED="1"), cluster.start("b")
         sender.connect(receiver.listen(0)[0], 0)
         expected = (
             (sender, "mlx5_1 has no address"),
@@ -460,7 +467,7 @@ def test_the_flush_reads_through_each_nic_that_delivered(make: Make) -> None:
     assert flush(cluster, without, deliver(without)) == [0, 0, 0]
 
 
-@pytest.mark.parametrize("fault", ["down", "fatal"])
+@pytest.mark.parametrize("fault", [pytest.param("down", marks=pytest.mark.slow), "fatal"])
 def test_a_flush_ends_though_the_nic_that_delivered_is_dead(make: Make, fault: str) -> None:
     cluster = make()
     connection = on_gpus(cluster)
@@ -476,7 +483,7 @@ def test_a_flush_ends_though_the_nic_that_delivered_is_dead(make: Make, fault: s
 # -- A NIC that dies ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("host", ["a", "b"])
+@pytest.mark.parametrize("host", [pytest.param("a", marks=pytest.mark.slow), "b"])
 def test_a_dead_nic_is_opened_anew_with_its_memory(make: Make, host: str) -> None:
     """NCCL has long closed the descriptor of the one dmabuf, and registers another while the NIC is gone."""
     cluster = make()
