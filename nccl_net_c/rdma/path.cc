@@ -79,6 +79,8 @@ std::function<bool()> Path::connector(const Endpoint& to) {
         const int error = library().modify_qp(ours[i], &facts, kState | mask);
         if (error == ETIMEDOUT || error == ENETUNREACH || error == EHOSTUNREACH)
           rail.complain("has no route to a peer's address, or no answer to ARP");
+        else if (error)
+          rail.complain("can't connect a queue pair: " + reason(error));
         return !error;
       };
       facts.dest_qp_num = to.queue_pairs[i];

@@ -65,9 +65,12 @@ void Transport::remove(Connection* connection, RailSet used) {
 }
 
 void Transport::open_rails(int64_t now) {
-  for (auto& rail : rails)
-    if (rail->users && !rail->context && !resting_ && now >= rail->open_at && !registry.open(*rail))
-      rail->open_at = now_ms() + kReopen;
+  for (auto& rail : rails) {
+    if (!rail->users || rail->context || resting_ || now < rail->open_at) continue;
+    // An attempt can be slow: a sick NIC, or much memory before the part that it refuses. Others need this thread.
+    const int64_t began = now_ms();
+    if (!registry.open(*rail)) rail->open_at = now_ms() + std::max(kReopen, 10 * (now_ms() - began));
+  }
 }
 
 void Transport::close_failed() {
