@@ -11,10 +11,10 @@ import click
 from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.parameters import UsuallyRequired
+from cw_snapshot.cli.base.parameters import UsuallyRequired, parse_seconds
 from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
-from cw_snapshot.cli.network_cmd import link_test_options, parse_seconds, print_plugin_path, run_network_test
+from cw_snapshot.cli.network_cmd import link_test_options, print_plugin_path, run_network_test
 from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler, unknown
 from cw_snapshot.coordinator.jobs.handle import LOCAL_NODE
 from cw_snapshot.coordinator.jobs.lookup import find_job
@@ -24,6 +24,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 
 _PERIOD = 1.0
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
+_RAIL_HEADS = (*_HEADS[:3], "RAIL", "STATE", "IN USE", "AWAY", *_HEADS[5:8], "SWITCHES", "LAST EVENT")
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
 """The options that are valid in only one of the two forms, `links --test` and `links JOB`. `links --test` is
 the former spelling of `network test`.
@@ -141,26 +142,26 @@ def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
 
 
 def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], waited_for: Straggler) -> None:
-    rows = []
+    nics, rails = [], []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
         event = f"{use.last_event}, {use.last_event_s} s ago" if use.last_event_s >= 0 else "-"
-        rows.append(
-            (
-                use.node,
-                "-" if use.rank is None else str(use.rank),
-                str(use.pid),
-                use.nic,
-                f"{use.lanes_up}/{use.lanes}",
-                size_text(use.sent),
-                size_text(use.received),
-                "-" if rate is None else f"{size_text(rate)}/s",
-                f"{use.rtt_us / 1000:.2f} ms",
-                str(use.failures),
-                event,
-            )
+        who = (use.node, "-" if use.rank is None else str(use.rank), str(use.pid), use.nic)
+        traffic = (
+            size_text(use.sent),
+            size_text(use.received),
+            "-" if rate is None else f"{size_text(rate)}/s",
         )
-    print_table(_HEADS, rows)
+        if use.transport != "rdma":
+            lanes = f"{use.lanes_up}/{use.lanes}" + (" disabled" if use.state == "disabled" else "")
+            nics.append((*who, lanes, *traffic, f"{use.rtt_us / 1000:.2f} ms", str(use.failures), event))
+        elif use.lanes:  # a rank sees every rail of its node, and needs few
+            away = f"{use.away}/{use.home}" if use.home else "-"
+            rails.append((*who, use.state, str(use.lanes_up), away, *traffic, str(use.switches), event))
+    if nics or not rails:
+        print_table(_HEADS, nics)
+    if rails:
+        print_table(_RAIL_HEADS, rails)
     click.echo("\n".join(["", *_straggler_lines(waited_for)]))
 
 

@@ -1,9 +1,8 @@
-"""`cw-snapshot network`: test the links between nodes, and locate the plugins for NCCL."""
+"""`cw-snapshot network`: test the links between nodes, disable NICs, and locate the plugins for NCCL."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -12,9 +11,10 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.cli.network_disable_cmd import disable_command, enable_command
 from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
-from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_plugin
 
@@ -31,11 +31,6 @@ _MEANINGS = {
     ExitCode.WARNINGS: "a link is slow",
     ExitCode.FAILURES: "a link is dead",
 }
-
-
-def parse_seconds(text: str) -> float:
-    """Parse a duration of at most a day, and return it in seconds."""
-    return parse_duration(text, timedelta(days=1)).total_seconds()
 
 
 def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -66,7 +61,7 @@ def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callabl
 
 @click.group("network", cls=CommandGroup)
 def network_command() -> None:
-    """Test the links between nodes, and locate the plugins for NCCL.
+    """Test the links between nodes, disable NICs, and locate the plugins for NCCL.
 
     `cw-snapshot links JOB` shows the links that a running job uses.
     """
@@ -105,6 +100,8 @@ def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> 
 
 
 network_command.add_command(test_command)
+network_command.add_command(disable_command)
+network_command.add_command(enable_command)
 network_command.add_command(plugin_path_command)
 
 

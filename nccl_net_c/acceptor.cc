@@ -19,6 +19,7 @@ namespace cwsnap {
 namespace {
 
 constexpr int64_t kGuestPatience = 5000;
+constexpr uint64_t kRefusedDials = 10;  // at a disabled NIC; 50 ms apart
 constexpr rlim_t kMaxHandshakes = 4096;
 
 // The descriptors are the job's, and anybody can connect.
@@ -141,6 +142,9 @@ void Acceptor::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
     lane.say(gone);
     return reject(lane, "");
   }
+  // A new peer that keeps dialing this NIC seems to have no other.
+  if (host_.is_disabled(lane.nic) && !(receiver ? receiver->stranded() : who.generation > kRefusedDials))
+    return reject(lane, "");
   const bool first = !receiver;
   if (first) {
     receiver = new Receiver(host_, who.comm, listener->second->device);

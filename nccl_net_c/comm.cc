@@ -9,6 +9,7 @@ namespace cwsnap {
 namespace {
 
 constexpr int64_t kHeartbeat = 1000;
+constexpr int64_t kStranded = 500;
 constexpr int64_t kRefusal = 500;  // most ms that one refusal counts for
 
 const char* name(Loss loss) {
@@ -23,6 +24,8 @@ const char* name(Loss loss) {
       return "lost by the peer";
     case Loss::Broken:
       return "refused by us";
+    case Loss::Disabled:
+      return "disabled";
   }
   return "";
 }
@@ -79,7 +82,7 @@ void Comm::lost(Lane& lane, Loss loss) {
   Path& path = paths_[lane.number];
   const bool was_open = std::exchange(path.worked, false);
   if (was_open) {
-    ++path.failures;
+    path.failures += loss != Loss::Disabled;
     path.last_event = name(loss);
     path.last_event_at = now_ms();
     info("lane " + std::to_string(lane.number) + " to the peer of " + std::to_string(id) + ": " + name(loss));
@@ -165,6 +168,8 @@ bool Comm::tick(int64_t now, int64_t missed) {
       lane->say(Frame{});
     }
   }
+  leave_disabled_nics();
+  if (missed || any_open()) open_at_ = now;
   useful_at_ += missed;  // a stopped process did not try to connect
   if (std::any_of(paths_.begin(), paths_.end(), [&](const Path& path) { return proven(path, now); }))
     useful_at_ = now;
@@ -181,6 +186,22 @@ bool Comm::tick(int64_t now, int64_t missed) {
   }
   on_tick(now);
   return !quiet() || !any_open();
+}
+
+bool Comm::stranded() const { return !any_open() && now_ms() - open_at_ > kStranded; }
+
+// Only while another lane is open: an operator's mistake must not stop the job.
+void Comm::leave_disabled_nics() {
+  if (host.disabled.empty()) return;
+  const auto open_on = [&](const Path& path, bool disabled) {
+    return path.lane && path.lane->open && host.is_disabled(path.lane->nic) == disabled;
+  };
+  if (std::none_of(paths_.begin(), paths_.end(), [&](const Path& path) { return open_on(path, false); })) return;
+  for (Path& path : paths_) {
+    if (!open_on(path, true)) continue;
+    path.lane->drop();
+    lost(*path.lane, Loss::Disabled);
+  }
 }
 
 void Comm::nic_changed(int nic, bool usable) {
@@ -210,7 +231,7 @@ void Comm::rest() {
 
 void Comm::wake() {
   flow_ = Flow::On;
-  useful_at_ = now_ms();
+  useful_at_ = open_at_ = now_ms();
   refused_for_ = 0;
   // Peers usually quiesce together, and one that did so after us had no lane to notify us. If a lane is open,
   // we never quiesced, and the peer can notify us.

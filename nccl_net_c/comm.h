@@ -58,6 +58,8 @@ class Comm : public LaneUser {
   // `missed`: milliseconds for which our thread did not run, if significant.
   bool tick(int64_t now, int64_t missed);
   void nic_changed(int nic, bool usable);
+  // No lane has been open for a while, so even a disabled NIC may be used.
+  bool stranded() const;
   void drain() { flow_ = Flow::Draining; }  // start nothing new
   virtual bool drained() const { return true; }
   void rest();  // close every connection, make none
@@ -123,9 +125,11 @@ class Comm : public LaneUser {
   bool proven(const Path& path, int64_t now) const;
   void say_control(Lane& lane, size_t index);
   void control_arrived(Lane& lane, const Frame& frame, const uint8_t* words);
+  void leave_disabled_nics();
 
   std::deque<std::vector<uint8_t>> unacknowledged_;  // control messages, from number `acknowledged_` on
   uint64_t acknowledged_ = 0, controls_arrived_ = 0;
+  int64_t open_at_ = now_ms();    // when a lane was last seen open
   int64_t useful_at_ = now_ms();  // when an open lane last carried data or stayed up
   int64_t refused_for_ = 0;  // ms, since a lane was open. Silence does not count
 };

@@ -149,6 +149,7 @@ int listen(int device, void* to, void** listener) {
   made->device = device;
   ListenHandle handle{};
   host->loop.call([&] {
+    host->read_marks();
     host->acceptor.add(made);
     handle.port = host->acceptor.port();
     const auto& nics = host->nics;
@@ -181,6 +182,7 @@ int connect(int device, int traffic_class, void* to, void** sender) {
     uint64_t id;
     fill_random(&id, sizeof id);
     host->loop.call([&] {
+      host->read_marks();
       handle.connecting = new Sender(*host, id, device, handle.listener, {handle.port, addresses(handle)});
       if (over_rdma)
         handle.connecting->offload = std::make_unique<rdma::SendEnd>(*host->rdma, *handle.connecting, traffic_class);

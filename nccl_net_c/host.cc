@@ -40,6 +40,7 @@ Host::Host()
       nic_monitor_ = std::make_unique<NicMonitor>(loop, [this](unsigned index, const Address* address, bool usable) {
         nic_changed(index, address, usable);
       });
+      read_marks();  // after subscribing, or a change could be missed
       control_ = std::make_unique<Control>(loop, "net", [this](const auto& line) { return answer(line); });
     } catch (const std::runtime_error& error) {
       failure = error.what();
@@ -108,7 +109,10 @@ int Host::nic_with(const Address& address) const {
   return found == nics.end() ? -1 : static_cast<int>(found - nics.begin());
 }
 
+void Host::read_marks() { disabled = disabled_names(); }
+
 void Host::nic_changed(unsigned index, const Address* address, bool usable) {
+  if (index == kLoopback) read_marks();
   for (size_t i = 0; i < nics.size(); ++i) {
     if (nics[i].index != index || (address && *address != nics[i].address)) continue;
     if (!address) nics[i].carrier = usable;
@@ -161,6 +165,7 @@ void Host::resume(const std::string& interfaces) {
     settings.interfaces = changed.interfaces;
     acceptor.open();
   }
+  read_marks();
   flow_ = Flow::On;
   for (Comm* comm : comms_) comm->wake();
 }
@@ -180,7 +185,8 @@ std::string Host::describe() const {
   }
   for (const Nic& nic : nics)
     text += std::string(&nic == &nics[0] ? "" : ",") + "{\"nic\":\"" + nic.name + "\",\"address\":\"" +
-            show(nic.address) + "\",\"carrier\":" + (nic.carrier ? "true" : "false") + "}";
+            show(nic.address) + "\",\"carrier\":" + (nic.carrier ? "true" : "false") +
+            ",\"disabled\":" + (disabled.count(nic.name) ? "true" : "false") + "}";
   text += "],\"communicators\":[";
   bool first = true;
   for (Comm* comm : comms_) {

@@ -25,6 +25,7 @@ struct Host {
   Settings settings;  // only `resume` changes any
   std::vector<Nic> nics;
   const std::vector<Nic> shown;  // the initial NICs; NCCL keeps pointers into them
+  std::set<std::string> disabled;  // names of NICs and rails that an operator has taken out of use
   Loop loop;
   const std::unique_ptr<rdma::Transport> rdma;  // null over TCP
 
@@ -37,6 +38,9 @@ struct Host {
   uint64_t had_received(uint64_t id) const;
   bool has_closed(uint64_t id) const;
   int nic_with(const Address& address) const;  // -1: none
+  bool is_disabled(int nic) const { return disabled.count(nics[nic].name) != 0; }
+  // Called at the start, when the kernel announces a change, and where we may have come to another node.
+  void read_marks();
   std::string describe() const;                // JSON
   // Start nothing new. Close every connection once in-flight data has arrived, or after `patience_ms`.
   void quiesce(int64_t patience_ms);

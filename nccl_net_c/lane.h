@@ -15,6 +15,7 @@ enum class Loss {
   Refused,  // the peer's kernel refuses the connection
   Told,     // the peer lost it
   Broken,   // it does not speak our protocol, or is not authorized
+  Disabled,  // an operator has taken our NIC out of use
 };
 
 struct OutgoingFrame {

@@ -17,6 +17,7 @@
 #include <map>
 #include <sstream>
 #include <stdexcept>
+#include <string_view>
 
 namespace cwsnap {
 namespace {
@@ -123,6 +124,39 @@ std::vector<Nic> find_nics(const Settings& settings) {
     int speed = 0;
     if (std::ifstream("/sys/class/net/" + name + "/speed") >> speed && speed > 0) nic.speed = speed;
     found.push_back(nic);
+  }
+  return found;
+}
+
+// A mark is an alternative name of the loopback interface.
+std::set<std::string> disabled_names() {
+  static constexpr std::string_view kPrefix = "cwsnap-disabled-";
+  constexpr int kProperties = 52;  // IFLA_PROP_LIST, which older headers lack
+  struct {
+    nlmsghdr head;
+    ifinfomsg link;
+  } request{};
+  request.head = {sizeof request, RTM_GETLINK, NLM_F_REQUEST, 0, 0};
+  request.link.ifi_index = kLoopback;
+  std::vector<nlmsghdr> answer(4096);
+  ssize_t size = -1;
+  if (const int fd = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_ROUTE); fd >= 0) {
+    if (send(fd, &request, sizeof request, 0) > 0)
+      size = recv(fd, answer.data(), answer.size() * sizeof(nlmsghdr), MSG_DONTWAIT);
+    ::close(fd);
+  }
+  std::set<std::string> found;
+  nlmsghdr* message = answer.data();
+  if (size < 0 || !NLMSG_OK(message, static_cast<unsigned>(size)) || message->nlmsg_type != RTM_NEWLINK) return found;
+  int left = static_cast<int>(IFLA_PAYLOAD(message));
+  for (rtattr* part = IFLA_RTA(NLMSG_DATA(message)); RTA_OK(part, left); part = RTA_NEXT(part, left)) {
+    if ((part->rta_type & NLA_TYPE_MASK) != kProperties) continue;
+    int inside = static_cast<int>(RTA_PAYLOAD(part));
+    for (auto* one = static_cast<rtattr*>(RTA_DATA(part)); RTA_OK(one, inside); one = RTA_NEXT(one, inside)) {
+      const auto* text = static_cast<const char*>(RTA_DATA(one));
+      const std::string name(text, strnlen(text, RTA_PAYLOAD(one)));
+      if (name.rfind(kPrefix, 0) == 0) found.insert(name.substr(kPrefix.size()));
+    }
   }
   return found;
 }

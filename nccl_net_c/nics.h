@@ -6,6 +6,7 @@
 
 #include <array>
 #include <functional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -28,6 +29,8 @@ struct SocketAddress {
 };
 std::string show(const Address& address);
 
+constexpr unsigned kLoopback = 1;  // its ifindex in every network namespace
+
 struct Nic {
   std::string name;
   std::string pci_path;  // empty for virtual ones
@@ -39,6 +42,9 @@ struct Nic {
 
 // The NICs that `settings` select, sorted by name. Throws std::runtime_error.
 std::vector<Nic> find_nics(const Settings& settings);
+
+// The NICs and rails that `cw-snapshot network disable` has marked in this network namespace.
+std::set<std::string> disabled_names();
 
 // Receives the kernel's link and address events.
 class NicMonitor : public Watcher {

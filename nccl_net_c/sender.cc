@@ -37,6 +37,10 @@ void Sender::dial(size_t number) {
   const int nic = static_cast<int>(number % host.nics.size());
   const int64_t now = now_ms();
   traffic.dialled = now;
+  if (host.is_disabled(nic) && !stranded()) {
+    lane.nic = nic;
+    return postpone(traffic);
+  }
   traffic.patience = std::min(kFirstPatience << std::min(traffic.failures, 4), kMostPatience);
   traffic.window = host.settings.chunk;
   traffic.least_took = 0;

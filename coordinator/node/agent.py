@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.lease_witness import witness_of
 from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
-from cw_snapshot.coordinator.node.monitoring import nic_usage
+from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
 from cw_snapshot.coordinator.node.spawner import WorkerLauncher
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -154,6 +154,7 @@ class Agent:
         """
         self.moves.start(address)
         self._sweeper.start()
+        nic_maintenance.keep_copying(self._settings.state_dir)
         host, _, port = address.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._exempt_agent_port()
@@ -318,7 +319,7 @@ class Agent:
         if _user() is not None and request.topic not in topics.FOR_USERS:
             raise NotPermittedError()
         question = json.loads(request.json)
-        if request.topic in ("ranks", "remove"):
+        if request.topic in ("nic-use", "ranks", "remove"):
             question["who"] = CALLER.get({})
         answer = topics.answer(request.topic, self._node, self._settings, question)
         return wire.Reply(json=json.dumps(answer))

@@ -90,6 +90,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node.monitoring import wait_times
 
         return topics.WAITS.answered_by(wait_times.of_tree)
+    if topic == topics.NIC_USE:
+        from cw_snapshot.coordinator.node.monitoring import nic_maintenance
+
+        return topics.NIC_USE.answered_by(nic_maintenance.answer)
     if topic in (CHECKUP, PORTS, REPOSITORY):
         from cw_snapshot.coordinator.node.monitoring import checkup
 

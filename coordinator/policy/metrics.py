@@ -8,6 +8,7 @@ longer updates it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
@@ -47,6 +48,11 @@ _HEALING_HELP = {
     "moves_left": "Migration attempts that remain in this hour.",
     "sick_node": "1 for each sign that a node of the job shows.",
     "straggler": "1, with the rank, node or link that all others wait for; or kind none or unknown.",
+    "rail_connections": "The job's connections that use this RDMA port now.",
+    "rail_connections_away": "Connections that belong on this RDMA port, and do not use it now.",
+    "rail_disabled": "1 if an operator has taken this RDMA port out of use.",
+    "rail_switches_total": "How often a connection has left this RDMA port.",
+    "rail_bytes_total": "Bytes that the job has sent and received through this RDMA port.",
 }
 
 _PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
@@ -227,3 +233,12 @@ def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str,
     if slow := supervisor.straggler:
         named = {"kind": slow.kind, "node": slow.node, "rank": slow.rank, "link": slow.link}
         yield "straggler", {label: "" if value is None else str(value) for label, value in named.items()}, 1
+    totals: Counter[tuple[str, str, str]] = Counter()
+    for use in supervisor.rails:
+        totals["rail_connections", use.node, use.nic] += use.lanes_up
+        totals["rail_connections_away", use.node, use.nic] += use.away
+        totals["rail_disabled", use.node, use.nic] |= use.state == "disabled"
+        totals["rail_switches_total", use.node, use.nic] += use.switches
+        totals["rail_bytes_total", use.node, use.nic] += use.sent + use.received
+    for (name, node, rail), total in sorted(totals.items()):
+        yield name, {"node": node, "rail": rail}, total

@@ -25,6 +25,10 @@ GIVE_UP = 30 * _SECOND
 of a dump may harm the job.
 """
 GO = 10 * _SECOND
+NIC_USE = 30 * _SECOND
+"""Time for an agent to ask all net plugins of its node, which may be stopped, whether they use a NIC."""
+NIC_MARKS = 2 * _SECOND
+"""How often an agent gives the marks of disabled NICs to containers with a network of their own."""
 STOP_GRACE = 10 * _SECOND
 """Time between the SIGTERM and the SIGKILL of `cw-snapshot stop`."""
 NETWORK = _SECOND

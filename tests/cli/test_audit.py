@@ -111,6 +111,8 @@ RECORDED = {
     "cluster drain": "drain",
     "cluster resume": "resume",
     "cluster publish": "publish",
+    "network disable": "nic-disable",
+    "network enable": "nic-enable",
     "rm": "delete",
     "rm-job": "remove",
     "pin": "pin",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from cw_snapshot.coordinator.node.operations.cleanup import Leftover
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.guard import JobHarmedError
+from cw_snapshot.snapshot.preflight.machine import rdma_checks
 from tests.cli.conftest import Run
 
 
@@ -80,3 +82,31 @@ def test_mistakes_in_the_cluster_file_are_findings(
     found = run("doctor", "--json", "--cluster", str(file)).json["findings"]
     bad = {one["code"]: one for one in found if one["severity"] != "ok"}
     assert "is spares meant?" in bad["cluster-file"]["evidence"] and "missing" in bad["certificates"]["what"]
+
+
+def test_rdma_is_suggested_and_warned_of_only_once_chosen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def found() -> dict[str, Severity]:
+        return {one.code: one.severity for one in rdma_checks.check_transport()}
+
+    monkeypatch.setenv("SYSFS_PATH", str(tmp_path))
+    monkeypatch.setattr(rdma_checks, "_LIBRARY", "libc.so.6")
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
+    assert not found()
+    monkeypatch.setenv("CWSNAP_NET_TRANSPORT", "rdma")
+    assert found() == {"rdma": Severity.WARNING}
+    for port in "12":
+        (tmp_path / "class/infiniband/mlx5_0/ports" / port).mkdir(parents=True)
+    (healthy,) = rdma_checks.check_transport()
+    assert healthy.severity is Severity.OK
+    assert "mlx5_0, mlx5_0:2" in healthy.what and "No real NIC" in healthy.what
+    monkeypatch.setattr(rdma_checks, "_LIBRARY", str(tmp_path / "missing.so"))
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (8 << 20,) * 2)
+    assert found() == {
+        "rdma": Severity.OK,
+        "rdma-library": Severity.WARNING,
+        "rdma-memlock": Severity.WARNING,
+    }
+    monkeypatch.delenv("CWSNAP_NET_TRANSPORT")
+    assert found() == dict.fromkeys(("rdma", "rdma-library", "rdma-memlock"), Severity.OK)

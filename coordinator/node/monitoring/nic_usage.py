@@ -16,7 +16,11 @@ from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 _LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
     ("bytes", "rtt_us", "failures", "last_event_s"), int
 )
-_STATS = {"nics": [{"nic": str}], "communicators": [{"role": str, "lanes": [_LANE]}]}
+_STATS = {
+    "transport": "tcp",
+    "nics": [{"nic": str, "disabled": bool}],
+    "communicators": [{"role": str, "home": "", "lanes": [{**_LANE, "switches": 0}]}],
+}
 """The fields that we use of our NCCL net plugin's reply to `stats`, with their types."""
 _LONGEST_TEXT = 256
 _TREE_SECONDS = 60
@@ -38,13 +42,14 @@ def of_processes(root: int) -> list[dict[str, Any]]:
             why = f"Processes from {member.pid} on were not asked: the others took too long or sent too much"
             found.append(about | _silent(why))
             break
-        if (answer := _stats(member.pid)) is not None:
+        if (answer := stats_of(member.pid)) is not None:
             room -= len(json.dumps(answer))
             found.append(about | answer)
     return found
 
 
-def _stats(pid: int) -> dict[str, Any] | None:
+def stats_of(pid: int) -> dict[str, Any] | None:
+    """Return one process's statistics, or under `silent` why there are none; None without the plugin."""
     try:
         answer = net_control.request(pid, "stats")
         return None if answer is None else dict(checked_shape(answer, _STATS))
@@ -60,11 +65,13 @@ def _silent(why: str) -> dict[str, Any]:
 
 def checked_shape(value: Any, shape: Any) -> Any:
     """Check an untrusted JSON value against `shape`, a template of the same nesting with types in place of
-    values. Return a copy with only the template's keys.
+    values. Return a copy with only the template's keys. Older releases of our NCCL plugins omit some fields:
+    for those the template has a default in place of the type, and a missing boolean counts as false.
 
-    :raises ValueError: a field is missing or of another type. A missing boolean counts as false, because
-        older releases of our NCCL plugins omit some.
+    :raises ValueError: a field is missing or of another type.
     """
+    if isinstance(shape, str | int):
+        return shape if value is None else checked_shape(value, type(shape))
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
     if isinstance(shape, list) and isinstance(value, list):
@@ -110,6 +117,15 @@ class NicUse:
     """Seconds since the latest event, such as a connect or a failure, of a connection on this NIC; -1 if
     there was none.
     """
+    transport: str = "tcp"
+    state: str = "up"
+    """`disabled` by an operator; else the best state of its lanes: `up`, `standby` or `down`; or `unused`."""
+    home: int = 0
+    """With RDMA, the connections for which NCCL chose this rail."""
+    away: int = 0
+    """How many of the `home` connections do not use this rail now."""
+    switches: int = 0
+    """With RDMA, how often a connection has left this rail for another."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -136,6 +152,11 @@ def _use(
     events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
     # Among events in the same second, a failure is more informative than a success.
     last = min(events, key=lambda x: (x["last_event_s"], x["last_event"] == "connected"), default=None)
+    # Older agents pass on only the fields that they know.
+    disabled = any(one["nic"] == nic and one.get("disabled") for one in process["nics"])
+    states = {lane["state"] for _, lane in lanes}
+    state = next((one for one in ("up", "standby") if one in states), "down" if states else "unused")
+    homes = [comm["lanes"] for comm in process["communicators"] if comm.get("home") == nic]
     return NicUse(
         node=node,
         rank=process["rank"],
@@ -149,6 +170,11 @@ def _use(
         failures=total("failures"),
         last_event=last["last_event"] if last else "",
         last_event_s=last["last_event_s"] if last else -1,
+        transport=process.get("transport", "tcp"),
+        state="disabled" if disabled else state,
+        home=len(homes),
+        away=sum(all(lane["nic"] != nic or lane["state"] != "up" for lane in its) for its in homes),
+        switches=sum(lane.get("switches", 0) for _, lane in lanes),
     )
 
 

@@ -18,6 +18,8 @@ from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
+from cw_snapshot.coordinator.node.monitoring import nic_usage
+from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
     HealthIssue,
@@ -105,6 +107,7 @@ class HealthChecker:
         self.on_change: Callable[[], object] = lambda: None
         """Called, on another thread, when `liveness` may have news about a job that was whole."""
         self._watch: tuple[object, StragglerMonitor] | None = None
+        self._without_rails: object = None
         self._has_gpus = False
         """Whether the job's nodes have GPUs. If so, a node whose GPUs can't be queried through NVIDIA's
         management library (NVML) can't be a spare.
@@ -309,6 +312,27 @@ class HealthChecker:
         if self._watch is None or self._watch[0] != placed:
             self._watch = placed, StragglerMonitor(job, self._cluster())
         return self._watch[1].check()
+
+    def rails(self, job: ClusterJob) -> list[NicUse]:
+        """Return how the ranks use their RDMA ports. Nodes that do not answer are left out.
+
+        A job that has shown another transport is not asked again in this incarnation.
+        """
+        if self._without_rails == (placed := (job.incarnation, job.nodes)):
+            return []
+        with self._cluster().connect(job.nodes) as clients:
+            answers = ask_all(
+                {t: partial(clients[node].links, job.id, t) for t, node in enumerate(job.nodes)}
+            )
+        found = [
+            use
+            for tree, answer in answers.items()
+            for process in ([] if isinstance(answer, CwError) else answer)
+            for use in nic_usage.uses(job.nodes[tree], process)
+        ]
+        if found and all(use.transport != "rdma" for use in found):
+            self._without_rails = placed
+        return [use for use in found if use.transport == "rdma" and use.lanes]
 
     def spare_candidates(self, job: ClusterJob, named: Sequence[str]) -> dict[str, str]:
         """Return the `named` spares, or else all other nodes, best first and as `recover` sees them: each

@@ -69,7 +69,7 @@ class AutoMigration:
         ):
             recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and recent]  # for alerts
-            supervisor.straggler, self._streak = None, SlowStreak()
+            supervisor.straggler, supervisor.rails, self._streak = None, (), SlowStreak()
             return
         self._poll_at = supervisor.ticks + rules.every.total_seconds()
         nodes = list(dict.fromkeys(job.nodes))
@@ -81,6 +81,8 @@ class AutoMigration:
                 if node in nodes
             ]
         supervisor.issues = [*found.issues, *await self._straggler_issues(job, rules)]
+        with_rails = supervisor.whole and ("nic" in rules.on or "slow" in rules.on)
+        supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job) if with_rails else ()
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
         self._report_unexamined(found)

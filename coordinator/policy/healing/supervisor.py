@@ -35,6 +35,7 @@ from cw_snapshot.errors import CwError
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth
     from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
+    from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, HealthReport
 
 _P = ParamSpec("_P")
@@ -122,6 +123,8 @@ class JobSupervisor:
     lost: Sequence[str] = ()
     issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
+    rails: Sequence[NicUse] = ()
+    """How each rank uses its RDMA ports, at the last health check."""
     witness_margin: int | None = None
     """How many more witnesses of the job's lease may die; None without a lease."""
     failed_on: dict[str, float] = field(default_factory=dict)

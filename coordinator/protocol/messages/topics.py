@@ -436,6 +436,37 @@ class WaitsAnswer(TypedDict, total=False):
 HEALTH: Topic[HealthQuestion, HealthAnswer] = Topic("health")
 WAITS: Topic[WaitsQuestion, WaitsAnswer] = Topic("waits")
 
+# -- NICs that are out of use -------------------------------------------------------------
+
+
+class NicUseQuestion(TypedDict):
+    nic: str
+    disable: bool | None
+    """False enables the NIC, and None changes nothing."""
+    who: NotRequired[Mapping[str, Any]]
+    """The caller. The agent sets this."""
+
+
+class NicUserJson(TypedDict):
+    """A process that still uses a disabled NIC, or may."""
+
+    job: str | None
+    pid: int
+    cause: Literal["no-other-path", "silent", "unaware", "other-rdma", "other-tcp"]
+    count: int
+    """Its connections on the NIC, where they can be counted."""
+
+
+class NicUseAnswer(TypedDict):
+    names: list[str]
+    """The NIC's names: an RDMA port and its interfaces go together."""
+    users: list[NicUserJson]
+    disabled: list[str]
+    """The names of all disabled NICs of the node."""
+
+
+NIC_USE: Topic[NicUseQuestion, NicUseAnswer] = Topic("nic-use")
+
 # -- tests of the network -----------------------------------------------------------------
 
 

@@ -64,6 +64,16 @@ def control_socket(pid: int, kind: str = "net") -> str | None:
     return found[1] if found else None
 
 
+def processes_here() -> Iterator[int]:
+    """Yield the processes that have our net plugin in this thread's network namespace."""
+    rows = _ROW.findall(Path("/proc/thread-self/net/unix").read_bytes())
+    inodes = {inode.decode() for flags, inode, _, kind in rows if (flags, kind) == (_LISTENS, b"net")}
+    for name in os.listdir("/proc") if inodes else ():
+        with suppress(OSError):
+            if name.isdecimal() and not inodes.isdisjoint(_sockets(int(name))):
+                yield int(name)
+
+
 def _find(pid: int, kind: str) -> tuple[str, str] | None:
     """Return the inode and name of the unix socket on which one of our NCCL libraries takes commands in a
     process, or None.

@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import supported_categories
 from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.native import native_dir, tool
-from cw_snapshot.snapshot.preflight.machine import label_findings
+from cw_snapshot.snapshot.preflight.machine import label_findings, rdma_checks
 from cw_snapshot.snapshot.work_folder import why_unsafe
 
 _TIMEOUT_SECONDS = 30
@@ -336,6 +336,8 @@ def all_checks() -> list[Finding]:
         check_forced_writes,
         check_limits,
         check_gpus,
+        rdma_checks.check_transport,
+        rdma_checks.check_disabled_nics,
     ]
     found: list[Finding] = []
     for check in checks:

@@ -140,6 +140,9 @@ class Ward:
     def read_spares(self, *_: Any) -> None:
         pass
 
+    def rails(self, _: ClusterJob) -> list[Any]:
+        return []
+
     def straggler(self, _: ClusterJob) -> Straggler:
         return self.verdict
 

@@ -1,0 +1,135 @@
+"""`cw-snapshot network disable` and `enable`: take a NIC out of use, and give it back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.parameters import parse_seconds
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator.state import require_root
+from cw_snapshot.errors import ExitCode
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUserJson
+
+_POLL_SECONDS = 0.2
+_MEANINGS = {
+    ExitCode.REFUSED: "the node's agent or kernel is too old",
+    ExitCode.ABORTED: "the agent does not answer",
+    ExitCode.NOT_FOUND: "no such node or NIC",
+}
+_CAUSES = {
+    "no-other-path": "has {connections} that found no other working NIC; repair or enable one",
+    "silent": "does not answer, and may use it; it leaves when it runs again",
+    "unaware": "has a plugin that ignores the mark, probably of an older release; restart or migrate the job",
+    "other-rdma": "has the device open without our plugin's RDMA transport; migrate or stop the job",
+    "other-tcp": "has {connections} over TCP there, outside our plugin; they stall while the link is down",
+}
+_node_option = click.option("--node", metavar="NAME", help="The NIC's node in the cluster (this machine).")
+
+
+@command(
+    "disable",
+    *_MEANINGS,
+    ExitCode.WARNINGS,
+    meanings={
+        **_MEANINGS,
+        ExitCode.OK: "no job uses the NIC any more",
+        ExitCode.WARNINGS: "the NIC is disabled, but the processes named still use it",
+    },
+)
+@settings_options("cluster")
+@_node_option
+@click.option(
+    "--within",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="10s",
+    help="How long to wait for connections to leave (10s).",
+)
+@click.argument("nic")
+def disable_command(context: CommandContext, node: str | None, within: float, nic: str) -> int:
+    """Move the net plugin's traffic off NIC, for all jobs of a node, and wait until it has left.
+
+    NIC is an RDMA port (mlx5_0, mlx5_0:2) or a network interface (eth1). Nothing is lost: a connection
+    without another working NIC stays, and is named. The NIC is out of use, also for jobs that start later,
+    until `network enable` or a reboot.
+
+    \b
+    cw-snapshot network disable mlx5_0 --node n1
+    """
+    with _asking(context, "nic-disable", node, nic) as ask:
+        found, deadline = ask(True), time.monotonic() + within
+        while found["users"]:
+            time.sleep(_POLL_SECONDS)
+            before, found = found["users"], ask(None)
+            settled = before == found["users"] and all(one["cause"].startswith("other") for one in before)
+            if settled or time.monotonic() > deadline:
+                break
+    users = found["users"]
+    state = "disabled, but STILL IN USE:" if users else "disabled, and no job uses it"
+    _emit(context, "network-disable", node, found, [state, *map(_user_line, users)])
+    if users:
+        note(f"it stays disabled until `cw-snapshot network enable {nic}{f' --node {node}' if node else ''}`")
+    return int(ExitCode.WARNINGS if users else ExitCode.OK)
+
+
+@command("enable", *_MEANINGS, meanings=_MEANINGS)
+@settings_options("cluster")
+@_node_option
+@click.argument("nic")
+def enable_command(context: CommandContext, node: str | None, nic: str) -> None:
+    """Give NIC back after `network disable`. Connections return to it once it works.
+
+    \b
+    cw-snapshot network enable mlx5_0 --node n1
+    """
+    with _asking(context, "nic-enable", node, nic) as ask:
+        found = ask(False)
+    _emit(context, "network-enable", node, found, ["enabled"])
+
+
+@contextmanager
+def _asking(
+    context: CommandContext, action: str, node: str | None, nic: str
+) -> Iterator[Callable[[bool | None], NicUseAnswer]]:
+    """Yield a function that disables or enables the NIC, or with None only looks at it."""
+    from cw_snapshot.coordinator.protocol import deadlines
+    from cw_snapshot.coordinator.protocol.messages import topics
+    from cw_snapshot.coordinator.records import audit
+
+    require_root()
+    with audit.action(context.settings, action, nic=nic, nodes=[node] if node else []):
+        if node is None:
+            from cw_snapshot.coordinator.node.monitoring import nic_maintenance
+
+            yield partial(nic_maintenance.look, context.settings.state_dir, nic)
+        else:
+            with context.cluster().connect([node]) as clients:
+                yield lambda disable: clients[node].ask(
+                    topics.NIC_USE, topics.NicUseQuestion(nic=nic, disable=disable), deadlines.NIC_USE
+                )
+
+
+def _user_line(user: NicUserJson) -> str:
+    who = f"process {user['pid']}" + (f" of job {user['job']}" if user["job"] else "")
+    connections = f"{user['count']} connection{'' if user['count'] == 1 else 's'}"
+    return f"  {who} {_CAUSES.get(user['cause'], 'uses it').format(connections=connections)}"
+
+
+def _emit(
+    context: CommandContext, schema: str, node: str | None, found: NicUseAnswer, lines: list[str]
+) -> None:
+    first, *more = found["names"]
+    nic = first + (f" ({', '.join(more)})" if more else "") + (f" of {node}" if node else "")
+    lines[0] = f"{nic} is {lines[0]}"
+    if others := [name for name in found["disabled"] if name not in found["names"]]:
+        lines.append(f"other disabled NICs there: {', '.join(others)}")
+    context.emit(schema, {"node": node, **found}, lambda: click.echo("\n".join(map(printable, lines))))

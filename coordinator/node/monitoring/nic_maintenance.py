@@ -1,0 +1,183 @@
+"""Take a NIC of this node out of use or give it back, and find the processes that still use it."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.node.monitoring import nic_usage
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUseQuestion, NicUserJson
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.network import netns, socket_peers
+from cw_snapshot.snapshot.network.nccl import disabled_nics, plugin_control
+
+_ASKED_AT_ONCE = 64
+_log = logging.getLogger(__name__)
+
+
+class NicUnknownError(CwError):
+    """This node has no NIC {nic!r}; it has {nics}.
+
+    Fix: name one of these. `cw-snapshot links JOB` shows those that a job uses.
+    """
+
+    code = "nic-unknown"
+    exit_code = ExitCode.NOT_FOUND
+
+
+def answer(node: str, settings: Settings, question: NicUseQuestion) -> NicUseAnswer:
+    """Answer the coordinator's question `nic-use`. A change leaves lines in this node's audit trail."""
+    if (disable := question["disable"]) is None:
+        return look(settings.state_dir, question["nic"])
+    name = "nic-disable" if disable else "nic-enable"
+    with audit.action(settings, name, nic=question["nic"], nodes=[node], who=question.get("who", {})):
+        return look(settings.state_dir, question["nic"], disable)
+
+
+def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer:
+    """Return a NIC's names, and unless it is being enabled, who uses it.
+
+    :param disable: first mark it as disabled or enabled.
+    :raises NicUnknownError: neither the kernel nor a plugin knows that name.
+    """
+    jobs = _jobs_by_pid(state_dir)
+    rails, interfaces = disabled_nics.rails(), {name for _, name in socket.if_nameindex()}
+    plugins = _plugins(jobs)
+    known = {*rails, *interfaces, *disabled_nics.marked()}
+    known |= {one["nic"] for stats in plugins.values() if _is_rdma(stats) for one in stats["nics"]}
+    nic = nic if nic in known else nic.removesuffix(":1")
+    if nic not in known:
+        raise NicUnknownError(nic=nic, nics=", ".join(sorted(known - {"lo"})))
+    # One port has two names, and maintenance interrupts both kinds of traffic.
+    names = next(([rail, *its] for rail, its in rails.items() if nic in (rail, *its)), [nic])
+    if disable is not None:
+        for name in names:
+            disabled_nics.mark(name, disabled=disable)
+        copy_to_containers(state_dir)
+        if not disable:
+            return {"names": names, "users": [], "disabled": sorted(disabled_nics.marked())}
+    users = [
+        user
+        for pid, stats in plugins.items()
+        if (user := _plugin_user(pid, jobs.get(pid), stats, names if _shares_names(pid, stats) else ()))
+    ]
+    others = (jobs.keys() | plugins.keys()) - {user["pid"] for user in users}
+    users += _other_users({pid: jobs.get(pid) for pid in sorted(others)}, plugins, names)
+    return {"names": names, "users": users, "disabled": sorted(disabled_nics.marked())}
+
+
+def _running(state_dir: Path) -> Iterator[JobRecord]:
+    for store in (JobStore(state_dir), *tree_stores(state_dir).values()):
+        yield from (view.record for view in store.all_running())
+
+
+def _jobs_by_pid(state_dir: Path) -> dict[int, str]:
+    found: dict[int, str] = {}
+    for record in _running(state_dir):
+        with suppress(CwError):  # it has just ended
+            found |= {member.pid: record.id for member in tree.find(record.root_pid).living}
+    return found
+
+
+def _plugins(jobs: Collection[int]) -> dict[int, dict[str, Any]]:
+    """Return the statistics of each plugin on this node, by pid. Its job need not be one of ours."""
+    pids = sorted({*jobs, *plugin_control.processes_here()})
+    with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:  # each that is stopped takes seconds
+        found = zip(pids, pool.map(nic_usage.stats_of, pids), strict=True)
+    return {pid: stats for pid, stats in found if stats is not None}
+
+
+def _is_rdma(stats: Mapping[str, Any]) -> bool:
+    return stats.get("transport") == "rdma"
+
+
+def _in_our_network(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/ns/net").samefile("/proc/thread-self/ns/net")
+    return False
+
+
+def _shares_names(pid: int, stats: Mapping[str, Any]) -> bool:
+    """Return whether a plugin's NICs are the node's. A container's own `eth0` is not the node's `eth0`."""
+    return _is_rdma(stats) or _in_our_network(pid)
+
+
+def _plugin_user(
+    pid: int, job: str | None, stats: Mapping[str, Any], names: Collection[str]
+) -> NicUserJson | None:
+    if "silent" in stats:
+        return NicUserJson(job=job, pid=pid, cause="silent", count=0)
+    if not (
+        uses := [use for use in nic_usage.uses("", {**stats, "pid": pid, "rank": None}) if use.nic in names]
+    ):
+        return None
+    count = sum(use.lanes_up for use in uses)
+    if not all(use.state == "disabled" for use in uses):
+        return NicUserJson(job=job, pid=pid, cause="unaware", count=count)
+    return NicUserJson(job=job, pid=pid, cause="no-other-path", count=count) if count else None
+
+
+def _other_users(
+    jobs: Mapping[int, str | None], plugins: Mapping[int, Mapping[str, Any]], names: Collection[str]
+) -> Iterator[NicUserJson]:
+    """Yield the processes that use the NIC without our plugin. A shared connection counts once."""
+    addresses = {address for name, its in netns.addresses().items() if name in names for address in its}
+    sockets = {
+        f"socket:[{one.inode}]"
+        for one in socket_peers.tcp_connections(threading.get_native_id())
+        if one.local[0] in addresses and one.remote[0] != one.local[0]
+    }
+    devices = tuple(disabled_nics.device_files(names))
+    ours = {pid for pid, stats in plugins.items() if _is_rdma(stats)}  # their forks have copies
+    for pid, job in jobs.items():
+        with suppress(CwError, OSError):
+            held = {one.target for one in procfs.descriptors(pid)}
+            has_device = any(target.endswith(devices) for target in held)  # a container has another root
+            if has_device and ours.isdisjoint([pid, *procfs.ancestors(pid)]):
+                yield NicUserJson(job=job, pid=pid, cause="other-rdma", count=0)
+            elif count := len(held & sockets):
+                yield NicUserJson(job=job, pid=pid, cause="other-tcp", count=count)
+            sockets -= held
+
+
+def copy_to_containers(state_dir: Path) -> None:
+    """Give the node's marks of RDMA ports to the jobs that have a network namespace of their own."""
+    wanted = disabled_nics.marked() - {name for _, name in socket.if_nameindex()}
+    for record in _running(state_dir):
+        if _in_our_network(record.root_pid):
+            continue
+        with suppress(procfs.ProcessGoneError), netns.network_of(record.root_pid):
+            for name in wanted ^ disabled_nics.marked():
+                with suppress(disabled_nics.NicMarkError):  # its plugin is then reported as unaware
+                    disabled_nics.mark(name, disabled=name in wanted)
+
+
+def keep_copying(state_dir: Path) -> None:
+    """Start a thread that gives the node's marks to containers that start later. It looks at no job until
+    it has seen a mark.
+    """
+
+    def run() -> None:
+        needed, said = False, ""
+        while True:
+            time.sleep(deadlines.NIC_MARKS.total_seconds())
+            try:
+                if needed := needed or bool(disabled_nics.marked()):
+                    copy_to_containers(state_dir)
+            except Exception as error:
+                if said != (said := str(error)):
+                    _log.warning("warning: containers can't be told of disabled NICs: %s", error)
+
+    threading.Thread(target=run, name="nic-marks", daemon=True).start()
