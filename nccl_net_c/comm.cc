@@ -266,7 +266,7 @@ std::string Comm::describe() const {
   std::string text = "{\"id\":\"" + std::to_string(id) + "\",\"role\":\"" + role() +
                      "\",\"device\":" + std::to_string(device) + ",\"error\":" + std::to_string(error()) +
                      ",\"lanes\":[";
-  if (offload) text += offload->describe_lanes() + "],\"control_lanes\":[";
+  if (offload) text += offload->describe_lanes() + "],\"home\":\"" + offload->home_name() + "\",\"control_lanes\":[";
   for (size_t i = 0; i < paths_.size(); ++i) {
     const Path& path = paths_[i];
     const Lane* lane = path.lane.get();

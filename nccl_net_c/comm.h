@@ -40,6 +40,7 @@ class Offload {
   virtual bool drain() { return true; }  // whether it is drained
   virtual void wake() = 0;
   virtual int64_t progressed_at() const = 0;
+  virtual std::string home_name() const = 0;
   virtual std::string describe_lanes() const = 0;
   virtual void describe_waits(int64_t since, std::string& lanes) const = 0;
 };

@@ -51,6 +51,9 @@ std::string Host::answer(const std::string& line) {
     }
     if (std::string name; rdma && (command == "disable" || command == "enable") && words >> name) {
       rdma->set_disabled(name, command == "disable");
+      disabled_here_.erase(name);
+      if (command == "disable") disabled_here_.insert(name);
+      read_marks();
       return describe();
     }
     if (command == "remap") {

@@ -109,7 +109,13 @@ int Host::nic_with(const Address& address) const {
   return found == nics.end() ? -1 : static_cast<int>(found - nics.begin());
 }
 
-void Host::read_marks() { disabled = disabled_names(); }
+void Host::read_marks() {
+  disabled = disabled_names();
+  disabled.insert(disabled_here_.begin(), disabled_here_.end());
+  if (!rdma) return;
+  for (const auto& rail : rdma->rails)
+    if (rail->disabled != (disabled.count(rail->port.name) != 0)) rdma->set_disabled(rail->port.name, !rail->disabled);
+}
 
 void Host::nic_changed(unsigned index, const Address* address, bool usable) {
   if (index == kLoopback) read_marks();

@@ -62,6 +62,7 @@ struct Host {
   bool tick(int64_t missed);
   void nic_changed(unsigned index, const Address* address, bool usable);
 
+  std::set<std::string> disabled_here_;  // rails, by a command to this process alone
   std::set<Comm*> comms_;
   std::map<uint64_t, Receiver*> receivers_;           // by the random id that the sender chose
   std::deque<std::pair<uint64_t, uint64_t>> closed_;  // the last receivers, and what they had

@@ -11,6 +11,11 @@ namespace cwsnap {
 
 class WaitStats {
  public:
+  struct Sample {
+    int64_t from, waited, bytes, chunks;
+  };
+
+  void add(const Sample& second) { samples_[++newest_ % samples_.size()] = second; }
   void add(int64_t sent, int64_t acknowledged, size_t bytes) {
     const int64_t from = std::max(sent, last_);  // chunks in flight together wait together
     if (acknowledged / kSecond != last_ / kSecond) samples_[++newest_ % samples_.size()] = {from, 0, 0, 0};
@@ -26,9 +31,6 @@ class WaitStats {
 
  private:
   static constexpr int64_t kSecond = 1'000'000;
-  struct Sample {
-    int64_t from, waited, bytes, chunks;
-  };
 
   std::array<Sample, 32> samples_{};
   size_t newest_ = 0;

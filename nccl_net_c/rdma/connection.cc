@@ -9,6 +9,7 @@ namespace {
 
 // ms. The peer's goodbye may overtake the completion of its last message.
 constexpr int64_t kLastCompletions = 40;
+constexpr int64_t kSampleLength = 1'000'000, kLeastWait = 20'000;  // us; the latter is one tick
 
 }  // namespace
 
@@ -50,8 +51,9 @@ int Connection::register_memory(void* data, size_t size, Memory::Kind kind, int 
   return abi::kSuccess;
 }
 
-bool Connection::may_use(int rail) const {
-  return rail < kMostRails && (rails_ & ~refused_ & only(rail)) && transport.rails[rail]->usable();
+bool Connection::may_use(int rail, bool last_resort) const {
+  return rail < kMostRails && (rails_ & ~refused_ & only(rail)) && transport.rails[rail]->usable() &&
+         (last_resort || !transport.rails[rail]->disabled);
 }
 
 const char* Connection::fault() const {
@@ -71,7 +73,14 @@ void Connection::replace_path(std::unique_ptr<Path> next) {
   outstanding_ = 0;
   broken_ = false;
   waiting_since_ = now_ms();
-  if (path_) note_event(path_->rail, "in use", false);
+  sample_ = {};
+  if (!path_) return;
+  RailUse* before = std::exchange(last_used_, &use_of(path_->rail));
+  if (before && before != last_used_) {
+    ++before->switches;
+    if (!before->failed) note_event(*transport.rails[before->rail], "left", false);
+  }
+  note_event(path_->rail, "in use", false);
 }
 
 void Connection::leave(const Rail& rail) {
@@ -96,11 +105,27 @@ bool Connection::tick(int64_t now, int64_t missed) {
   }
   waiting_since_ = std::min(now, waiting_since_ + missed);
   account(now);
-  // The fast path reads no clock, so a sender's waits are sampled.
-  const int64_t at = now_us(), before = std::exchange(sampled_at_, at);
-  if (path_ && outstanding_ && before && !missed && control.role()[0] == 's')
-    use_of(path_->rail).waits.add(before, at, std::exchange(unsampled_bytes_, 0));
+  if (path_ && control.role()[0] == 's') sample_waits(now, missed);
   return on_tick(now);
+}
+
+// The fast path reads no clock, so each tick that finds work in flight counts as spent waiting. A second with traffic
+// counts for one tick at least: a fast rail may never be found busy, and slow ones are measured against it.
+void Connection::sample_waits(int64_t now, bool missed) {
+  if (outstanding_) {  // if NCCL's thread is late in asking, that is not the rail's fault
+    const std::lock_guard inside(gate_);
+    poll();
+    account(now);
+  }
+  const int64_t at = now_us(), before = std::exchange(sampled_at_, at);
+  if (!sample_.from || sample_.from > at)
+    sample_ = {at, 0, 0, 0};
+  else if (outstanding_ && !missed)
+    sample_.waited += at - before;
+  if (at - sample_.from < kSampleLength) return;
+  sample_.waited = std::max(sample_.waited, kLeastWait);
+  if (sample_.chunks) use_of(path_->rail).waits.add(sample_);
+  sample_ = {at, 0, 0, 0};
 }
 
 void Connection::account(int64_t now) {
@@ -108,7 +133,8 @@ void Connection::account(int64_t now) {
   if (completions != seen_completions_) progressed_at_ = now;
   if (completions != seen_completions_ || !outstanding_) waiting_since_ = now;
   if (path_) use_of(path_->rail).bytes += bytes - seen_bytes_;
-  unsampled_bytes_ += bytes - seen_bytes_;
+  sample_.bytes += static_cast<int64_t>(bytes - seen_bytes_);
+  sample_.chunks += static_cast<int64_t>(completions - seen_completions_);
   seen_completions_ = completions;
   seen_bytes_ = bytes;
 }
@@ -153,7 +179,7 @@ Connection::RailUse& Connection::use_of(const Rail& rail) {
 
 void Connection::note_event(const Rail& rail, const std::string& what, bool failure) {
   RailUse& use = use_of(rail);
-  use.failures += failure;
+  use.failures += use.failed = failure;
   use.last_event = what;
   use.last_event_at = now_ms();
   info(rail.port.name + " to the peer of " + std::to_string(control.id) + ": " + what);
@@ -164,10 +190,13 @@ std::string Connection::describe_lanes() const {
   for (const RailUse& use : uses_) {
     const Rail& rail = *transport.rails[use.rail];
     const bool in_use = path_ && &path_->rail == &rail;
-    const char* state = in_use && !fault() ? "up" : rail.disabled ? "disabled" : may_use(use.rail) && !in_use ? "standby" : "down";
+    // Only home is tried all the time, so only there a failure that has not been followed by a return still holds.
+    const bool stands_by = may_use(use.rail) && !in_use && !(use.failed && use.rail == home_);
+    const char* state = in_use && !fault() ? "up" : rail.disabled ? "disabled" : stands_by ? "standby" : "down";
     text += std::string(text.empty() ? "" : ",") + "{\"lane\":" + std::to_string(&use - uses_.data()) + ",\"nic\":\"" +
             rail.port.name + "\",\"state\":\"" + state +
             "\",\"bytes\":" + std::to_string(use.bytes + (in_use ? bytes_ - seen_bytes_ : 0)) +
+            ",\"switches\":" + std::to_string(use.switches) +
             ",\"rtt_us\":0,\"failures\":" + std::to_string(use.failures) + ",\"last_event\":\"" + use.last_event +
             "\",\"last_event_s\":" + std::to_string(use.last_event_at ? (now_ms() - use.last_event_at) / 1000 : -1) + "}";
   }
@@ -177,7 +206,7 @@ std::string Connection::describe_lanes() const {
 void Connection::describe_waits(int64_t since, std::string& lanes) const {
   for (const RailUse& use : uses_)
     lanes += std::string(lanes.empty() ? "" : ",") + "{\"id\":\"" + std::to_string(control.id) + "/" +
-             std::to_string(use.rail) + "\",\"role\":\"" + control.role() + "\",\"nic\":\"" +
+             std::to_string(use.peer_rail) + "\",\"role\":\"" + control.role() + "\",\"nic\":\"" +
              transport.rails[use.rail]->port.name + "\"," + use.waits.describe(since) + "}";
 }
 

@@ -37,6 +37,7 @@ class Connection : public Offload {
   void control_failed(int result) override;
   void wake() override;
   int64_t progressed_at() const override { return progressed_at_; }
+  std::string home_name() const override { return transport.rails[home_]->port.name; }
   std::string describe_lanes() const override;
   void describe_waits(int64_t since, std::string& lanes) const override;
 
@@ -46,7 +47,9 @@ class Connection : public Offload {
  protected:
   struct RailUse {
     int rail;
-    uint64_t bytes = 0, failures = 0;
+    int peer_rail = rail;  // a sender's: where its last path on this rail led
+    uint64_t bytes = 0, failures = 0, switches = 0;
+    bool failed = false;   // the last event was a failure
     std::string last_event = "not yet used";
     int64_t last_event_at = 0;
     WaitStats waits{};  // only a sender has any
@@ -66,7 +69,9 @@ class Connection : public Offload {
   void replace_path(std::unique_ptr<Path> next);
   void note_event(const Rail& rail, const std::string& what, bool failure);
   void give_up(const std::string& why, int result);
-  bool may_use(int rail) const;
+  // `last_resort`: even if it is disabled.
+  bool may_use(int rail, bool last_resort = false) const;
+  RailUse& use_of(const Rail& rail);
   // Why the path can't work, whatever the network does; null if it may.
   const char* fault() const;
   // For how many ms work has been waiting without any completion. Polls if that is suspiciously long.
@@ -85,14 +90,16 @@ class Connection : public Offload {
 
  private:
   void account(int64_t now);
-  RailUse& use_of(const Rail& rail);
+  void sample_waits(int64_t now, bool missed);
 
   std::atomic<int> error_{abi::kSuccess};
   std::atomic<bool> broken_{false};
   std::atomic<RailSet> refused_{0};  // can't register some of the connection's memory
   int coming_error_ = abi::kSuccess;
   int64_t fail_at_ = 0, waiting_since_ = 0, sampled_at_ = 0;
-  uint64_t seen_completions_ = 0, seen_bytes_ = 0, unsampled_bytes_ = 0;
+  uint64_t seen_completions_ = 0, seen_bytes_ = 0;
+  WaitStats::Sample sample_{};  // of this second
+  RailUse* last_used_ = nullptr;
 };
 
 }  // namespace cwsnap::rdma

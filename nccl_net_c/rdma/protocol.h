@@ -44,7 +44,7 @@ struct Endpoint {
 struct Notice {
   enum Kind : uint8_t {
     kRails = 1,  // receiver, first: `receiver_rail` is its home, `bits` all that it can use
-    kOpen,       // sender: make a trial from `sender_rail` to `receiver_rail`
+    kOpen,       // sender: make a trial from `sender_rail` to `receiver_rail`; with `count` 1, even if it is disabled
     kOpened,     // receiver: its end of the trial
     kRefused,    // receiver: that rail is down, or out of use
     kClose,      // sender: forget the trial

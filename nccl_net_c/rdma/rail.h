@@ -26,7 +26,7 @@ class Rail : public Watcher {
   void close();
   // Do work that may block in another thread. `close` waits for it.
   void in_background(const std::function<void()>& work);
-  bool usable() const { return context && up && !fatal && !disabled; }
+  bool usable() const { return context && up && !fatal; }
   // False once the device has failed, even before its event has come.
   bool answers() const;
   std::optional<PortAddress> address(const Options& options);

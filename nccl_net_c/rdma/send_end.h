@@ -58,8 +58,8 @@ class SendEnd final : public Connection, private Trials::Owner {
   void switch_to(Trials::Candidate& winner, int64_t now);
   void switched(const Notice& answer);
   std::unique_ptr<Path> make_path(int rail) override;
-  bool can_try(int rail) const override { return may_use(rail); }
-  void tell(const Notice& notice) override { say(notice); }
+  bool can_try(int rail) const override { return may_use(rail, last_resort_); }
+  void tell(const Notice& notice) override;
 
   // Inside the gate.
   std::array<Message, kSlots> messages_;
@@ -82,6 +82,7 @@ class SendEnd final : public Connection, private Trials::Owner {
   int fruitless_ = 0;  // paths in a row on which nothing was completed
   int relapses_ = 0;   // of home, soon after a failback
   bool failed_back_ = false;
+  bool last_resort_ = false;  // nothing else works, so disabled rails are tried too
 };
 
 }  // namespace cwsnap::rdma

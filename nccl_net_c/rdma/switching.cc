@@ -28,6 +28,12 @@ std::unique_ptr<Path> SendEnd::make_path(int rail) {
   return Path::make(*transport.rails[rail], transport.options, {count, sends, 1}, id, *mailbox_memory_, traffic_class_);
 }
 
+void SendEnd::tell(const Notice& notice) {
+  Notice told = notice;
+  told.count = last_resort_;
+  say(told);
+}
+
 // Paths that pass their trials and then fail, one after the other, are one outage: else we would never give up.
 void SendEnd::raise_alarm(const char* why, bool silent, int64_t now) {
   if (!broken_here_or_there_ && !silent_ && !doubted_) alarm_at_ = now;
@@ -90,6 +96,8 @@ bool SendEnd::on_tick(int64_t now) {
   }
   const bool failed = broken_here_or_there_ || silent_;
   if (failed && !waits_on(now)) return false;
+  last_resort_ = false;  // `exhausted` is about the enabled rails
+  last_resort_ = failed && trials_.exhausted();
   if (failed || peer_leaves_ || path_->rail.disabled) {
     if (Trials::Candidate* winner = trials_.search(now, failed && present_)) {
       switch_to(*winner, now);
@@ -120,6 +128,7 @@ void SendEnd::switch_to(Trials::Candidate& winner, int64_t now) {
   }
   say(notice);
   trials_.end(true);
+  use_of(path_->rail).peer_rail = winner.peer;
   present_ = &winner;
   switched_at_ = now;
   broken_here_or_there_ = silent_ = peer_leaves_ = struck_ = false;

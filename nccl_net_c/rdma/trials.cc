@@ -87,6 +87,11 @@ Trials::Candidate* Trials::search(int64_t now, bool after_failure) {
   return nullptr;
 }
 
+bool Trials::exhausted() const {
+  return std::all_of(candidates_.begin(), candidates_.end(),
+                     [&](const Candidate& one) { return one.failures >= 3 || !owner_.can_try(one.own); });
+}
+
 bool Trials::home_is_back(int64_t now, int64_t hold) {
   if (mode_ != Mode::kHome) end();
   mode_ = Mode::kHome;

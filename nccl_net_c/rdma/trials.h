@@ -42,6 +42,8 @@ class Trials {
 
   // Go on looking for any path; the winner once there is one. `after_failure`: else home gets more time.
   Candidate* search(int64_t now, bool after_failure);
+  // Whether every pair that may be tried has failed several times in this search.
+  bool exhausted() const;
   // Go on trying home; true once it has been good for `hold` ms.
   bool home_is_back(int64_t now, int64_t hold);
   // The connection's path over this pair has failed. `silent`: nothing tells at which end.

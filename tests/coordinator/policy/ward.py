@@ -58,6 +58,7 @@ class Ward:
         self.drained: set[str] = set()
         self.without_stay: list[int] = []
         self.verdict = Straggler("none")
+        self.rails_seen: list[Any] = []
         self.result = "ok"
         """Or an error code, or `killed`."""
         self.commands: list[tuple[float, Sequence[str]]] = []
@@ -141,7 +142,7 @@ class Ward:
         pass
 
     def rails(self, _: ClusterJob) -> list[Any]:
-        return []
+        return self.rails_seen
 
     def straggler(self, _: ClusterJob) -> Straggler:
         return self.verdict
