@@ -313,17 +313,16 @@ class HealthChecker:
             self._watch = placed, StragglerMonitor(job, self._cluster())
         return self._watch[1].check()
 
-    def rails(self, job: ClusterJob) -> list[NicUse]:
-        """Return how the ranks use their RDMA ports. Nodes that do not answer are left out.
+    def rails(self, job: ClusterJob, silent: Collection[str] = ()) -> list[NicUse]:
+        """Return how the ranks use their RDMA ports, without the nodes that are `silent` or do not answer.
 
         A job that has shown another transport is not asked again in this incarnation.
         """
         if self._without_rails == (placed := (job.incarnation, job.nodes)):
             return []
-        with self._cluster().connect(job.nodes) as clients:
-            answers = ask_all(
-                {t: partial(clients[node].links, job.id, t) for t, node in enumerate(job.nodes)}
-            )
+        trees = {tree: node for tree, node in enumerate(job.nodes) if node not in silent}
+        with self._cluster().connect(list(trees.values())) as clients:
+            answers = ask_all({t: partial(clients[node].links, job.id, t) for t, node in trees.items()})
         found = [
             use
             for tree, answer in answers.items()

@@ -81,8 +81,10 @@ class AutoMigration:
                 if node in nodes
             ]
         supervisor.issues = [*found.issues, *await self._straggler_issues(job, rules)]
-        with_rails = supervisor.whole and ("nic" in rules.on or "slow" in rules.on)
-        supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job) if with_rails else ()
+        if supervisor.whole and ("nic" in rules.on or "slow" in rules.on):
+            supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job, found.unknown)
+        else:
+            supervisor.rails = ()
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
         self._report_unexamined(found)

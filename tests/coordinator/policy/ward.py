@@ -141,7 +141,7 @@ class Ward:
     def read_spares(self, *_: Any) -> None:
         pass
 
-    def rails(self, _: ClusterJob) -> list[Any]:
+    def rails(self, *_: Any) -> list[Any]:
         return self.rails_seen
 
     def straggler(self, _: ClusterJob) -> Straggler:
