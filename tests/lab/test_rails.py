@@ -19,10 +19,13 @@ from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.nccl import disabled_nics
+from tests import real_nccl
 from tests.coordinator.policy.ward import Ward
 from tests.engine import Engine, eventually
+from tests.fake_nccl.harness import NcclJob
 from tests.lab.conftest import MakeLab
 from tests.lab.test_links import links
+from tests.lab.test_nccl_rdma import RdmaNodes, job  # noqa: F401
 from tests.nccl_net_c.ranks import Cluster, Connection
 from tests.rdma_fabric import Fabric
 
@@ -58,9 +61,9 @@ def column(engine: Engine, name: str) -> list[Any]:
 
 
 def metrics(engine: Engine, lab: Lab, node: str, rail: str) -> dict[str, float]:
-    ward, job = Ward(engine.folder / "policy"), ClusterJobStore(engine.state).find("talk")
-    assert job is not None
-    ward.rails_seen = HealthChecker(Settings(engine.state, cluster=lab.cluster_file), {}).rails(job)
+    ward, record = Ward(engine.folder / "policy"), ClusterJobStore(engine.state).find("talk")
+    assert record is not None
+    ward.rails_seen = HealthChecker(Settings(engine.state, cluster=lab.cluster_file), {}).rails(record)
     ward.wait()
     exported = PolicyMetrics(None, [ward.supervisor])
     exported.update({}, set())
@@ -143,3 +146,28 @@ def test_a_late_rank_is_no_slow_rail(fabric: Fabric) -> None:
             pair.check(received, sent, b"late")
         home = pair.sender.ask("waits 60000")["lanes"][0]
     assert home["samples"] >= 3 and home["waited_us"] < home["span_us"] / 5
+
+
+@real_nccl.needed
+@pytest.mark.slow
+@pytest.mark.parametrize("finalizes", [True, False])
+def test_the_mark_outlasts_a_take_and_stays_behind(
+    job: NcclJob,  # noqa: F811
+    make_lab: MakeLab,
+    finalizes: bool,
+) -> None:
+    nodes = RdmaNodes(job, make_lab)
+    if not finalizes:
+        nodes.without_finalize()
+    job.start("dp", 1, "n1,n2")
+    assert nodes.fabric.get("n2/mlx5_0", "writes_imm")
+    job.engine.ok("network", "disable", "mlx5_0", "--node", "n2", "--within", "30s")
+    made = nodes.fabric.get("n2/mlx5_0", "qps_made")
+    job.take()
+    nodes.carry_the_job("n1", "n2")
+    assert nodes.fabric.get("n2/mlx5_0", "qps_made") == made
+    before = nodes.fabric.get("n1/mlx5_0", "writes_imm")
+    job.restore("--nodes", "n3,n1")  # the rank of n2 finds an mlx5_0 on n1 too
+    nodes.carry_the_job("n3", "n1")
+    assert nodes.fabric.get("n1/mlx5_0", "writes_imm") > before
+    job.ends_well()
