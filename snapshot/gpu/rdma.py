@@ -56,7 +56,7 @@ class RdmaPort:
         entries = [entry.split(":") for entry in hca.lstrip("^=").split(",") if entry]
         listed = any(
             (self.device == name if exact else self.device.startswith(name))
-            and port[:1] in ([], [""], [str(self.number)])
+            and port[:1] in ([], [""], ["-1"], [str(self.number)])
             for name, *port in entries
         )
         return not entries or listed != inverted
@@ -139,6 +139,6 @@ def ports(root: Root) -> list[RdmaPort] | None:
 
 def rail_requirement(rails: Collection[str], hca: str, here: Iterable[RdmaPort]) -> RailRequirement:
     """Return what a process needs of other nodes, given the names of its rails and this node's ports."""
-    used = [port for port in here if port.name in rails]
+    used = [port for port in here if port.name in rails and port.is_chosen_by(hca)]  # others are only backups
     links = sorted({port.link for port in used})
     return {"hca": hca, "ports": len(used), "active": sum(port.active for port in used), "links": links}

@@ -69,6 +69,7 @@ def test_ports_of_the_offered_devices(root: Path) -> None:
     ]
     need = rdma.rail_requirement(["mlx5_12", "mlx5_13", "gone"], "mlx5", found)
     assert need == {"hca": "mlx5", "ports": 2, "active": 1, "links": ["InfiniBand"]}
+    assert rdma.rail_requirement(["mlx5_12", "mlx5_13"], "mlx5_12", found)["ports"] == 1
 
 
 @pytest.mark.parametrize(
