@@ -203,6 +203,8 @@ def main() -> None:
         # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
         os.environ.update(NCCL_HOSTID=f"rank-{RANK}", NCCL_MAX_CTAS="2")
         os.environ.update(NCCL_NET="Socket", NCCL_SOCKET_IFNAME="lo")
+    if options.rate:  # nodes must reach each other through their NICs, even if NVLink joins them
+        os.environ.update(NCCL_HOSTID=f"node-{os.environ['NODE_RANK']}", NCCL_MNNVL_ENABLE="0")
     gpu = Gpu(int(os.environ["LOCAL_RANK"]) if options.spread else 0)
     if options.copies:
         print(json.dumps(copies(gpu, options.mib << 20)))

@@ -197,14 +197,17 @@ class Check:
             # By name and folder: not every NCCL takes a path.
             folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
             settings = [f"NCCL_NET={name}", f"NCCL_NET_PLUGIN={plugin}", f"LD_LIBRARY_PATH={folders}"]
-            settings.append(f"CWSNAP_NET_TRANSPORT={transport}")
+            settings += [f"CWSNAP_NET_TRANSPORT={transport}", "NCCL_DEBUG=INFO"]
             training = replace(self._spread(name, nodes), command=["env", *settings, *job], run_options=())
             self._jobs.run(training, facts)
-            told = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", self._jobs.output(), re.MULTILINE)
+            log = self._jobs.output()
             self._jobs.stop()
+            facts["gpu_direct"] = "/GDRDMA" in log
+            told = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", log, re.MULTILINE)
             rate, small = (median(map(float, column)) for column in zip(*told, strict=True))
             facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small}
-            facts["result"] = f"{transport}: {rate:.3g} GB/s, a small sum {small:.0f} us"
+            way = f"{transport} with GPUDirect" if facts["gpu_direct"] else transport
+            facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small:.0f} us"
             if name != "cwsnap":
                 own.update(facts)
             elif own:

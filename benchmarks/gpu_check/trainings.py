@@ -116,7 +116,7 @@ class Trainings:
             ended = not training.nodes and self._records.find(self._id).state is not JobState.RUNNING
             text = self.output()
             if failure := re.search("^FAILED on (rank .*)", text, re.MULTILINE):
-                raise StepFailedError(failure[1])
+                raise StepFailedError("; ".join([failure[1], *re.findall("NCCL WARN (.*)", text)[:1]]))
             if ended or "Traceback" in text:
                 raise StepFailedError(f"the job has ended: {_LINE.sub('', text)[-1000:]}")
             told = _LINE.findall(text)

@@ -18,6 +18,7 @@ from tests import fake_gpu, fake_nccl, real_nccl
 from tests.build import compile_c
 from tests.fake_gpu import GPU, KIB, OTHER_GPU
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
+from tests.lab.test_nccl_rdma import connect
 
 pytestmark = pytest.mark.root
 
@@ -171,15 +172,26 @@ def test_a_live_migration(make_lab: MakeLab, fault: str) -> None:  # noqa: F811
 @real_nccl.needed
 @pytest.mark.slow
 @pytest.mark.lab
-def test_the_bandwidth_of_the_net_plugin(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
-    folder = real_nccl.libraries()[0].parent
-    variables = {"LD_LIBRARY_PATH": str(folder), "CUDA_VISIBLE_DEVICES": "0", "CWSNAP_NET_TRANSPORT": "tcp"}
-    for name, value in (real_nccl.VARIABLES | variables).items():
+@pytest.mark.parametrize(("transport", "nccls"), [("tcp", "Socket"), ("rdma", "IB")])
+def test_the_bandwidth_of_the_net_plugin(
+    make_lab: MakeLab,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    transport: str,
+    nccls: str,
+) -> None:
+    lab = make_lab(2, 1)
+    fabric, variables = connect(lab, Path.cwd(), "ib")
+    variables["LD_LIBRARY_PATH"] = f"{real_nccl.libraries()[0].parent}:{variables['LD_LIBRARY_PATH']}"
+    variables |= {"CUDA_VISIBLE_DEVICES": "0", "CWSNAP_NET_TRANSPORT": transport, **real_nccl.VARIABLES}
+    variables["NCCL_IB_MERGE_NICS"] = "0"  # to NCCL, the stand-in's NICs all have one place on the bus
+    for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    steps = check("--only=bandwidth", "--nodes", "n1,n2", "--cluster", make_lab(2, 1).cluster_file)
+    steps = check("--only=bandwidth", "--nodes", "n1,n2", "--cluster", lab.cluster_file)
     assert judged(steps, "ok").keys() == steps.keys()
     own, ours = (steps[f"bandwidth: {name}"]["facts"] for name in ("NCCL's own transport", "our net plugin"))
-    assert "Using network Socket" in own["nccl"] and "Using network cwsnap" in ours["nccl"]
+    assert bool(fabric.get("*/*", "writes_imm")) == (transport == "rdma")
+    assert not fabric.violations()
+    assert f"Using network {nccls}" in own["nccl"] and "Using network cwsnap" in ours["nccl"]
     assert ours["ratio"] == round(ours["bus_gb_s"] / own["bus_gb_s"], 3) > 0
 
 
