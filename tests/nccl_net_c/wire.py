@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from examples.cwsnap_net import Plugin, until
 
-GREETING, HELLO, WELCOME, GONE, OFFER, GRANT, DATA, ACK, DOWN, _REST, BYE, PING = range(1, 13)
+GREETING, HELLO, WELCOME, GONE, OFFER, GRANT, DATA, ACK, DOWN, _REST, BYE, PING, CONTROL = range(1, 14)
 CHUNK = 256 << 10
 _FRAME = struct.Struct("<BBBBIQQQiI24x")
 
@@ -49,9 +49,12 @@ class Lane:
     def payload(self, frame: Frame) -> bytes:
         return self.read(frame.length + -frame.length % 64)[: frame.length]
 
+    def next(self) -> Frame:
+        return Frame(*_FRAME.unpack(self.read(_FRAME.size)))
+
     def hear(self, kind: int) -> Frame:
         """The next frame but pings; its payload is left to be read."""
-        while (frame := Frame(*_FRAME.unpack(self.read(_FRAME.size)))).kind == PING:
+        while (frame := self.next()).kind == PING:
             pass
         assert frame.kind == kind
         return frame
@@ -86,7 +89,7 @@ def first(lanes: list[Lane], kind: int) -> tuple[Lane, Frame]:
     while True:
         for connection in select.select([lane.connection for lane in lanes], [], [], 60)[0]:
             lane = next(one for one in lanes if one.connection is connection)
-            frame = Frame(*_FRAME.unpack(lane.read(_FRAME.size)))
+            frame = lane.next()
             if frame.kind != PING:
                 assert frame.kind == kind
                 return lane, frame

@@ -1,0 +1,159 @@
+"""Seeded faults on the stand-in for libibverbs: no wrong and no late byte, and each step of a switch is
+needed for that."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.native import net_plugin
+from tests.build import compile_cc
+from tests.engine import eventually
+from tests.nccl_net_c.rdma_faults import KINDS, RECEIVER, TrafficEndedError, storm, stream
+from tests.nccl_net_c.test_traffic import HERE, SOURCES, build
+from tests.shared import shared
+
+QUEUE_PAIRS, ADAPTIVE = "NCCL_IB_QPS_PER_CONNECTION", "NCCL_IB_ADAPTIVE_ROUTING"
+# Settings, the network, and the groups under way. With many, grants lie unread until a late one comes.
+SETUPS = {
+    "roce": ({}, {}, 30),
+    "ib, which routes adaptively": ({}, {"link": "ib"}, 8),
+    "several queue pairs": ({QUEUE_PAIRS: "4"}, {}, 30),
+    "routed": ({"CWSNAP_NET_ROUTED": "1", QUEUE_PAIRS: "3", ADAPTIVE: "1"}, {"routed": True}, 8),
+}
+
+
+@pytest.fixture(scope="session")
+@shared
+def installed(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    program = tmp_path_factory.mktemp("traffic") / "traffic"
+    return [
+        compile_cc([HERE / "traffic.cc"], program, "-O1", f"-I{SOURCES}", "-lpthread", "-ldl"),
+        net_plugin(),
+    ]
+
+
+def survives(folder: Path, program: list, setup: str, seed: int, faults: int, *options: str) -> Counter[str]:
+    settings, network, depth = SETUPS[setup]
+    with stream(folder, program, settings, f"seed={seed}", f"depth={depth}", *options, **network) as traffic:
+        hits = storm(traffic, seed, faults)
+        traffic.moves(100)
+        assert traffic.failures() >= faults // 5, "too few faults have ended a path"
+        traffic.end()
+    return hits
+
+
+@pytest.mark.parametrize(
+    ("seed", "faults"), [(0, 1000), pytest.param(100, 10_000, marks=pytest.mark.slow)], ids=["1000", "10000"]
+)
+def test_no_wrong_and_no_late_byte(tmp_path: Path, installed: list[Path], seed: int, faults: int) -> None:
+    def one(number: int, setup: str) -> Counter[str]:
+        return survives(tmp_path / str(number), installed, setup, seed + number, faults // len(SETUPS))
+
+    with ThreadPoolExecutor(len(SETUPS)) as pool:
+        hits = sum(pool.map(one, range(len(SETUPS)), SETUPS), Counter())
+    assert hits.total() >= faults and set(hits) == set(KINDS)
+
+
+# These rails pass every trial, and then carry no message: the grants are lost.
+
+
+@pytest.mark.parametrize("routed", [False, True], ids=["apart", "routed"])
+def test_a_lossy_rail_is_not_chosen_again(tmp_path: Path, installed: list[Path], routed: bool) -> None:
+    """Two rails of three are lossy. Each choice of one costs a whole alarm."""
+    settings = {"CWSNAP_NET_SUSPECT_MS": "200", "CWSNAP_NET_ROUTED": str(int(routed))}
+
+    def attempt(number: int) -> bool:
+        with stream(tmp_path / str(number), installed, settings, connections=1, routed=routed) as traffic:
+            traffic.fabric.set(f"{RECEIVER}/mlx5_[01]", tx_data_loss=100)
+            traffic.moves(80)  # more than had their grants
+            return [rail for _, rail in traffic.events("in use")] == ["mlx5_0", "mlx5_1", "mlx5_2"]
+
+    assert any(map(attempt, range(5))), "a stall of the machine may change that, but not each time"
+
+
+def test_a_lossy_home_is_tried_ever_more_rarely(tmp_path: Path, installed: list[Path]) -> None:
+    def attempt(number: int) -> bool:
+        with stream(
+            tmp_path / str(number), installed, {"CWSNAP_NET_SUSPECT_MS": "100"}, connections=1
+        ) as traffic:
+            traffic.fabric.set(f"{RECEIVER}/mlx5_0", tx_data_loss=100)
+            eventually("three failbacks", lambda: len(traffic.events("in use")) >= 7)
+            times, rails = zip(*traffic.events("in use")[1:7], strict=True)
+        away = [back - left for left, back in zip(times[::2], times[1::2], strict=True)]
+        return rails[1::2] == ("mlx5_0",) * 3 and all(one >= 0.49 * 2**k for k, one in enumerate(away))
+
+    assert any(map(attempt, range(5))), "a stall of the machine may change that, but not each time"
+
+
+def test_paths_that_carry_nothing_are_given_up(tmp_path: Path, installed: list[Path]) -> None:
+    with stream(tmp_path, installed, {"CWSNAP_NET_GIVE_UP_S": "3"}, connections=1) as traffic:
+        traffic.fabric.set(f"{RECEIVER}/*", tx_data_loss=100)
+        with pytest.raises(TrafficEndedError, match="gave up: no RDMA path"):
+            eventually("it gives up", traffic.check)
+
+
+WITHOUT = """#include <cstdlib>
+#include <string>
+#define without(step) (std::string(std::getenv("WITHOUT")) == step)
+"""
+# The queue pairs of the last paths live on.
+NO_FENCE = """if (without("the %s's fence")) {
+  static auto& forgotten = *new std::deque<std::unique_ptr<Path>>;
+  if (path_) poll();
+  forgotten.push_back(std::move(path_));
+  if (forgotten.size() > 30) forgotten.pop_front();
+}
+"""
+# A file, a piece of it, and what that becomes.
+PATCHES = [
+    ("following.cc", "replace_path(std::move(next));", NO_FENCE % "receiver" + "@"),
+    ("switching.cc", "replace_path(std::move(winner.path));", NO_FENCE % "sender" + "@"),
+    ("switching.cc", "const bool missing =", '@ without("the question") ? !message.done :'),
+]
+
+
+@pytest.fixture(scope="session")
+@shared
+def mutant(tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
+    """A patched copy of the plugin, which leaves out the step that the variable WITHOUT names."""
+    folder = tmp_path_factory.mktemp("mutant")
+    sources = shutil.copytree(SOURCES, folder / "sources")
+    for name, piece, patched in PATCHES:
+        text = (sources / "rdma" / name).read_text()
+        assert text.count(piece) == 1, f"{name} has changed: adapt PATCHES"
+        (sources / "rdma" / name).write_text(WITHOUT + text.replace(piece, patched.replace("@", piece)))
+    return [build(folder, "-O0", sources=sources), "self"]
+
+
+@pytest.mark.parametrize(
+    ("step", "failure"),
+    [
+        # A delayed packet of the old path lands in a buffer that was given back, or that has a later message.
+        ("the receiver's fence", "traffic: (late|wrong): "),
+        # A delayed grant of the old path replaces a newer one, for which the sender then waits for ever.
+        ("the sender's fence", "traffic: timeout: (room for a send|a send|a receive)"),
+        # The sender wants to replay what has arrived, and waits for ever for its grant.
+        ("the question", "traffic: timeout: (room for a send|a send|a receive)"),
+    ],
+    ids=["receiver's fence", "sender's fence", "question"],
+)
+def test_it_fails_without(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: list[str | Path], step: str, failure: str
+) -> None:
+    monkeypatch.setenv("WITHOUT", step)
+    patience = ["wait=3"] if "timeout" in failure else []
+    with pytest.raises(TrafficEndedError, match=failure):
+        survives(tmp_path, mutant, "roce", 0, 1000, *patience)  # rarely more than 200 are needed
+
+
+@pytest.mark.slow
+def test_the_patched_copy_passes_with_all_steps(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: list[str | Path]
+) -> None:
+    monkeypatch.setenv("WITHOUT", "nothing")
+    survives(tmp_path, mutant, "roce", 0, 500)
