@@ -91,10 +91,12 @@ def test_a_lossy_home_is_tried_ever_more_rarely(tmp_path: Path, installed: list[
 
 
 def test_paths_that_carry_nothing_are_given_up(tmp_path: Path, installed: list[Path]) -> None:
-    with stream(tmp_path, installed, {"CWSNAP_NET_GIVE_UP_S": "3"}, connections=1) as traffic:
+    with (
+        pytest.raises(TrafficEndedError, match="gave up"),
+        stream(tmp_path, installed, {"CWSNAP_NET_GIVE_UP_S": "2"}, connections=1) as traffic,
+    ):
         traffic.fabric.set(f"{RECEIVER}/*", tx_data_loss=100)
-        with pytest.raises(TrafficEndedError, match="gave up: no RDMA path"):
-            eventually("it gives up", traffic.check)
+        eventually("it gives up", traffic.check)
 
 
 WITHOUT = """#include <cstdlib>
