@@ -114,8 +114,9 @@ void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
     failed.qp_state = verbs::kError;
     return !verbs::library().modify_qp(queue_pairs_[i], &failed, verbs::kState);
   };
-  int markers = 0;
+  uint32_t markers = 0;
   for (uint32_t i = 0; i < own.count; ++i) markers += stop(i) && expect(i, kWorkMarker);
+  const bool all_stopped = markers == own.count;
   const int64_t deadline = now_ms() + kDrainPatience;
   int64_t stop_again_at = now_us() + kMarkerUsual;
   for (verbs::Completion found;;) {
@@ -124,6 +125,7 @@ void Path::drain(const std::function<void(const verbs::Completion&)>& take) {
       markers -= found.wr_id == kWorkMarker;
       if (!found.status) take(found);
     } else if (!markers || late || rail.fatal) {
+      drained_ = all_stopped && !markers;
       return;
     } else if (now_us() > stop_again_at) {
       // Soft-RoCE's kernel is not told of a posted receive, and flushes only when the state is set.
@@ -142,11 +144,14 @@ Path::~Path() {
     if (cq) verbs::library().destroy_cq(cq);
     return gone;
   };
-  if (!connecting_.valid() || connected().has_value()) {
+  // Destroying may block: on soft-RoCE for 3 s, if packets wait for ARP. So it comes later where the path is drained,
+  // or is still being connected and has carried nothing.
+  if (connected().has_value() && !drained_.has_value()) drain([](const verbs::Completion&) {});
+  if (!connecting_.valid() || !drained_.value_or(true)) {
     rail.fatal |= !destroy();  // a queue pair that is left might still write; closing its device ends that
     return;
   }
-  rail.in_background([connecting = connecting_, destroy] {  // it has carried nothing, so there is nothing to fence
+  rail.in_background([connecting = connecting_, destroy] {
     connecting.wait();
     destroy();
   });

@@ -66,6 +66,7 @@ class Path {
   uint32_t mailbox_key_ = 0;
   std::array<verbs::Qp*, kMostQueuePairs> queue_pairs_{};
   std::shared_future<bool> connecting_;
+  std::optional<bool> drained_;  // whether `drain` has seen all queue pairs stop
 };
 
 // Fill in a request that transfers `segment`. It is the last of its list, and not signaled.

@@ -233,8 +233,9 @@ def test_a_late_packet_does_not_fit_a_reused_queue_pair(make_cluster: MakeCluste
         fabric.set("a/*", tx_delay_ms=0, down=1)
         holds(lambda: connection.sender.rails() == [None])
         fabric.mend()
-        holds(lambda: rails(connection) == (HOME, HOME))
+        holds(lambda: rails(connection) == (HOME, HOME) and fabric.get("b/*", "qps") <= queue_pairs)
 
+    queue_pairs = fabric.get("b/*", "qps")
     received = connection.receive(100)
     fabric.set("a/*", tx_delay_ms=LATE_MS)
     sent = connection.send(content(100))

@@ -11,11 +11,12 @@ from tests.rdma_fabric import Fabric
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-def test_a_rail_that_blocks_delays_no_other(tmp_path: Path, host: str) -> None:
+@pytest.mark.parametrize("call", ["connect", "destroy"])
+def test_a_rail_that_blocks_delays_no_other(tmp_path: Path, host: str, call: str) -> None:
     fabric = Fabric(tmp_path / "fabric")
     with Cluster(fabric) as cluster:
         connection = cluster.connect()
-        fabric.set(f"{host}/mlx5_[01]", tx_loss=100, slow_connect_ms=3_600_000)
+        fabric.set(f"{host}/mlx5_[01]", tx_loss=100, **{f"slow_{call}_ms": 3_600_000})
         connection.carry()
         assert connection.sender.rails() == ["mlx5_2"]
         fabric.mend()

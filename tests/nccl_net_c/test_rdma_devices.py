@@ -284,7 +284,7 @@ def test_bad_values_are_refused_and_unknown_variables_named(make: Make) -> None:
     known = {"NCCL_IB_QPS_PER_CONNECTION": "32", "NCCL_IB_SL": "1 ", "NCCL_IB_OOO_RQ": ""}
     connection = cluster.connect(NCCL_IB_SPLIT_DATA_ON_QPS="1", **known)
     connection.carry()
-    assert cluster.fabric.get("a/*", "qps") == 16
+    connection.until(lambda: cluster.fabric.get("a/*", "qps") == 16)
     assert "ignores NCCL_IB_SPLIT_DATA_ON_QPS\n" in connection.sender.log.read_text()
     assert "lowered to the plugin's limit, 16" in connection.sender.log.read_text()
 

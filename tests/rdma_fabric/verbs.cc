@@ -59,7 +59,7 @@ ibv_mtu mtu_code(int64_t bytes) { return ibv_mtu(__builtin_ctzll(bytes) - 7); }
 template <typename Destroy>
 int destroying(ibv_context* context, const char* call, Fields fields, Destroy destroy) {
   int device = device_of(context);
-  if (int64_t ms = knob(device, K_slow_destroy_ms)) usleep(ms * 1000);
+  for (int ms = 0; ms < knob(device, K_slow_destroy_ms); ms += 10) usleep(10'000);
   Lock lock(self.mutex);
   return log(device, call, strikes(device, K_fail_destroy) ? EIO : destroy(device), fields);
 }
