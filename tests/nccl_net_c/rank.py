@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from examples.cwsnap_net import CUDA, HOST, NetError, Plugin
 
-ARENA = 32 << 20
+ARENA = 65 << 20
 UNWRITTEN = b"?"
 
 

@@ -65,6 +65,14 @@ def at_home(cluster: Cluster, **variables: str) -> Connection:
     return connection
 
 
+def send_unseen(connection: Connection, message: bytes) -> None:
+    """Complete a send without a call at the receiver."""
+    sender = connection.sender
+    address = sender.put(connection.sending, message)
+    request = until(lambda: sender.isend(connection.sending, address, len(message), 0))
+    until(lambda: sender.result(request))
+
+
 def unless_stalled(attempt: Callable[[], bool]) -> None:
     """For what a stall of the machine may rightly change: it must hold in one of a few attempts."""
     assert any(attempt() for _ in range(5))
@@ -83,6 +91,7 @@ def error_of(call: Callable[[], Any]) -> int:
 def test_each_version(make_cluster: MakeCluster, version: int, link: str) -> None:
     cluster = make_cluster(link=link)
     connection = cluster.connect(version, **PATIENT)
+    cluster.fabric.set("*", reorder=link == "ib", tx_duplicates=10)
     sizes = (0, 1, 4096, 4097, 8193, 1_100_000)
     for size in sizes:
         connection.carry(content(size))
@@ -94,6 +103,15 @@ def test_each_version(make_cluster: MakeCluster, version: int, link: str) -> Non
     assert cluster.fabric.get(f"b/{HOME}", "rx_bytes") > sum(sizes)
     connection.close()
     assert [cluster.fabric.get("*", kind) for kind in ("contexts", "qps", "cqs", "mrs")] == [0, 0, 0, 0]
+
+
+@pytest.mark.slow
+def test_sizes_that_the_immediate_has_no_room_for(cluster: Cluster) -> None:
+    sender, receiver = cluster.start("a", **PATIENT), cluster.start("b", **PATIENT)
+    for size in ((1 << 26) - 2, (1 << 26) - 1, (1 << 26) + 5):
+        connection = Connection(sender, receiver)
+        connection.carry((content(4099) * 17_000)[:size])
+        connection.close()
 
 
 def test_a_message_too_large_for_its_buffer(cluster: Cluster) -> None:
@@ -138,6 +156,18 @@ def test_only_what_is_missing_is_sent_again(cluster: Cluster, fabric: Fabric) ->
     assert fabric.get("a/*", "writes_imm") == 6
 
 
+def test_a_completion_that_was_not_polled_survives_the_fence(cluster: Cluster, fabric: Fabric) -> None:
+    """The sender has its buffer back, so the message can't be sent again."""
+    fabric.set("*", purge_cq=1)
+    connection = at_home(cluster, **PATIENT)
+    received = connection.receive(100)
+    send_unseen(connection, content(100))
+    fabric.set(f"a/{HOME}", down=1)
+    holds(lambda: rails(connection) in AWAY)
+    assert connection.wait(received)[0] == 100
+    assert received.contents() == [content(100) + b"?"]
+
+
 def test_late_data_is_not_written(cluster: Cluster, fabric: Fabric) -> None:
     """The receiver's fence."""
     connection = at_home(cluster, **PATIENT)
@@ -173,9 +203,8 @@ def test_silence_is_an_alarm(cluster: Cluster, fabric: Fabric, port: str, fault:
     """The NIC's own timer is off, so it is ours that acts."""
     connection = at_home(cluster, NCCL_IB_TIMEOUT="0", CWSNAP_NET_SUSPECT_MS="60")
     fabric.set(f"{port}/{HOME}", **{fault: 100})
-    connection.carry()
-    connection.until(lambda: rails(connection) in AWAY)
-    connection.carry()
+    while not fabric.get("a/mlx5_[12]", "writes_imm"):  # with lost acknowledgements, some get through first
+        connection.carry()
 
 
 # Hazards
@@ -425,11 +454,8 @@ def test_a_sender_that_closes_at_once_has_sent(cluster: Cluster) -> None:
     """Its goodbye comes before the receiver has polled."""
     connection = cluster.connect()
     received, never = connection.receive(100), connection.receive(100)
-    sender = connection.sender
-    address = sender.put(connection.sending, content(100))
-    request = until(lambda: sender.isend(connection.sending, address, 100, 0))
-    until(lambda: sender.result(request))
-    sender.close(connection.sending, True)
+    send_unseen(connection, content(100))
+    connection.sender.close(connection.sending, True)
     holds(lambda: connection.receiver.rails() == [None])
     assert connection.wait(received)[0] == 100
     assert error_of(lambda: connection.wait(never)) == REMOTE_ERROR
