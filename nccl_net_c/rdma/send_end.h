@@ -81,7 +81,7 @@ class SendEnd final : public Connection, private Trials::Owner {
   int64_t alarm_at_ = now_ms(), switched_at_ = 0, ticked_at_ = now_ms();
   int fruitless_ = 0;  // paths in a row on which nothing was completed
   int relapses_ = 0;   // of home, soon after a failback
-  bool failed_back_ = false;
+  bool failed_back_ = false, replaying_ = false;
   bool last_resort_ = false;  // nothing else works, so disabled rails are tried too
 };
 

@@ -90,9 +90,10 @@ bool SendEnd::on_tick(int64_t now) {
     alarm_at_ = std::min(now, alarm_at_ + stopped);  // a process that did not run did not try
   if (!trials_.planned() || asked_) return false;
   watch(now);
-  if (path_ && now - switched_at_ < kHurryFor) {  // NCCL may not be calling us
+  if (replaying_) {  // NCCL may not be calling us
     const std::lock_guard inside(gate_);
     replay();
+    replaying_ = open_ && posted_ != filled_;
   }
   const bool failed = broken_here_or_there_ || silent_;
   if (failed && !waits_on(now)) return false;
@@ -151,7 +152,7 @@ void SendEnd::switched(const Notice& answer) {
       doubted_ = false;
     }
   }
-  open_ = path_ != nullptr;
+  replaying_ = open_ = path_ != nullptr;
   switched_at_ = now_ms();
   connected_.store(true, std::memory_order_release);
 }

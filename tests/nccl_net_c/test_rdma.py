@@ -348,6 +348,17 @@ def test_a_peer_that_makes_no_call_follows_a_switch(cluster: Cluster, fabric: Fa
     connection.check(received, sent, content(1000))
 
 
+@pytest.mark.slow
+def test_a_replay_needs_no_call_however_late_its_grant_comes(cluster: Cluster, fabric: Fabric) -> None:
+    connection = at_home(cluster, **PATIENT)
+    received = connection.receive(1000)
+    fabric.set(f"a/{HOME}", tx_data_loss=100)
+    connection.send(content(1000))
+    fabric.set("b/*", tx_delay_ms=1300)
+    fabric.set(f"b/{HOME}", down=1)
+    holds(lambda: received.contents() == [content(1000) + b"?"])
+
+
 def test_a_sender_that_makes_no_call_is_not_taken_for_silent(cluster: Cluster, fabric: Fabric) -> None:
     """Its completion has come, but nobody has asked."""
     connection = cluster.connect(CWSNAP_NET_SUSPECT_MS="100")
