@@ -191,7 +191,12 @@ def test_torch_with_data_loader_workers(torch_job: Training) -> None:  # noqa: F
     variables["LD_LIBRARY_PATH"] += f":{torch_job.variables['LD_LIBRARY_PATH']}"
     torch_job.variables |= variables
     torch_job.program += ("--workers", "1")
-    torch_job.disturb(("n1,n2", "n3,n1"), world=2, takes=1, restore_every=1)
+    torch_job.train("n1,n2", *torch_job.python("calls"), run=("--gpu", "--nproc-per-node", "1"))
+    torch_job.take("--gpu")
+    torch_job.wait_steps(1)
+    torch_job.take("--gpu", "--stop")
+    torch_job.restore("latest:train", "n3,n1")
+    torch_job.wait_steps(1)
     torch_job.engine.ok("migrate", "train", "--gpu", "--from", "n1", "--to", "n2")
     torch_job.wait_steps(1)
     torch_job.assert_undisturbed()
