@@ -134,10 +134,11 @@ def _other_users(
 ) -> Iterator[NicUserJson]:
     """Yield the processes that use the NIC without our plugin. A shared connection counts once."""
     addresses = {address for name, its in netns.addresses().items() if name in names for address in its}
+    ports = {stats.get("port") for stats in plugins.values()}  # peers keep dialing these, and are refused
     sockets = {
         f"socket:[{one.inode}]"
         for one in socket_peers.tcp_connections(threading.get_native_id())
-        if one.local[0] in addresses and one.remote[0] != one.local[0]
+        if one.local[0] in addresses and one.remote[0] != one.local[0] and one.local[1] not in ports
     }
     devices = tuple(disabled_nics.device_files(names))
     ours = {pid for pid, stats in plugins.items() if _is_rdma(stats)}  # their forks have copies

@@ -18,6 +18,7 @@ _LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
 )
 _STATS = {
     "transport": "tcp",
+    "port": 0,
     "nics": [{"nic": str, "disabled": bool}],
     "communicators": [{"role": str, "home": "", "lanes": [{**_LANE, "switches": 0}]}],
 }
