@@ -6,6 +6,7 @@ import os
 import resource
 import struct
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +14,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from cw_snapshot.snapshot.native import net_plugin
 from examples.cwsnap_net import NetError, until
+from tests import real_nccl
 from tests.build import WARNINGS
 from tests.nccl_net_c.rank import ARENA
 from tests.nccl_net_c.ranks import Cluster, Connection, Rank
@@ -23,6 +26,29 @@ HOST, CUDA, DMABUF = 1, 2, 4
 RELAXED_ORDERING = 1 << 20
 READY_TO_SEND = 3
 Make = Callable[..., Cluster]
+ASSORTED = [
+    Nic("mlx5_0", pci="vmbus/1f/0103:00:00.0", knobs={"speed": 256}),
+    Nic("mlx5_1", pci="vmbus/0a/0104:00:02.0", knobs={"speed": 32, "width": 16, "no_dmabuf": 1}),
+    Nic("mlx5_2", pci="vmbus/c3/0102:00:00.0"),
+    Nic("mlx5_3", pci="vmbus/c3/0102:00:00.1"),
+    Nic("mlx4_0", pci="vmbus/99/0105:00:00.0", knobs={"speed": 16, "down": 1}),
+    Nic("mlx4_0", port=2, knobs={"speed": 16}),
+]
+"""In a virtual machine, whose folders have random names. mlx5_2 and mlx5_3 are one NIC."""
+LIST_DEVICES = """
+import ctypes, struct, sys
+table = ctypes.c_void_p.in_dll(ctypes.CDLL(sys.argv[1]), sys.argv[2])
+words = (ctypes.c_void_p * 4).from_address(table.value if "own" in sys.argv[2] else ctypes.addressof(table))
+init, devices, properties = map(ctypes.CFUNCTYPE(ctypes.c_int), words[1:])
+context, count, found = ctypes.c_void_p(), ctypes.c_int(), ctypes.create_string_buffer(256)
+assert not init(ctypes.byref(context), None, ctypes.byref(ctypes.c_int(-1)), None, None)
+assert not devices(ctypes.byref(count))
+for device in range(count.value):
+    assert not properties(device, found)
+    name, path, *numbers = struct.unpack_from("=QQQi8xii4xii", found)
+    print(ctypes.string_at(name), ctypes.string_at(path), *numbers)
+"""
+"""By version 11: name, pciPath, guid, ptrSupport, speed, port, maxComms and maxRecvs."""
 
 
 class Device(NamedTuple):
@@ -124,18 +150,9 @@ def test_our_declarations_agree_with_the_header() -> None:
 # -- Devices ------------------------------------------------------------------------------------------------
 
 
-def test_devices_are_reported_as_nccl_reports_them(make: Make) -> None:
-    """In a virtual machine, whose folders have random names. mlx5_2 and mlx5_3 are one NIC."""
-    cluster = make(
-        [
-            Nic("mlx5_0", pci="vmbus/1f/0103:00:00.0", knobs={"speed": 256}),
-            Nic("mlx5_1", pci="vmbus/0a/0104:00:02.0", knobs={"speed": 32, "width": 16, "no_dmabuf": 1}),
-            Nic("mlx5_2", pci="vmbus/c3/0102:00:00.0"),
-            Nic("mlx5_3", pci="vmbus/c3/0102:00:00.1", knobs={"port_speed": 2000}),
-            Nic("mlx4_0", pci="vmbus/99/0105:00:00.0", knobs={"speed": 16, "down": 1}),
-            Nic("mlx4_0", port=2, knobs={"speed": 16}),
-        ]
-    )
+def test_what_nccl_is_told_of_devices(make: Make) -> None:
+    cluster = make(ASSORTED)
+    cluster.fabric.set("a/mlx5_3", port_speed=2000)
     found = devices(cluster.start("a"))
     assert [(one.name, one.pci, one.port, one.speed, one.memory) for one in found] == [
         ("mlx5_2", "0102:00:00.0", 1, 400_000, HOST | DMABUF),
@@ -147,6 +164,26 @@ def test_devices_are_reported_as_nccl_reports_them(make: Make) -> None:
     assert found[2].guid.to_bytes(8, "little").hex() == "00000000c0de0000", "in the network's order"
     assert devices(cluster.start("a", NCCL_IB_MERGE_VFS="0"))[3].pci == "0104:00:02.0"
     assert cluster.fabric.get("*", "contexts") == 0
+
+
+@pytest.mark.root
+@real_nccl.needed
+@pytest.mark.parametrize("chosen", ["", "^=mlx5_2,mlx4_0:1"])
+def test_nccls_own_transport_reports_the_same_devices(make: Make, chosen: str) -> None:
+    fabric = make(ASSORTED).fabric
+    variables = {"CWSNAP_NET_TRANSPORT": "rdma", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_HCA": chosen}
+    mounted = ["unshare", "-m", "sh", "-c", 'mount --bind "$0" /sys && exec "$@"', fabric.sysfs("a")]
+    nccl = real_nccl.libraries()[0].with_name("libnccl.so.2")
+    ours, theirs = (
+        subprocess.check_output(
+            [*mounted, sys.executable, "-S", "-c", LIST_DEVICES, library, table],
+            env={**os.environ, **fabric.env("a"), **variables},
+            text=True,
+        ).splitlines()
+        for library, table in ((net_plugin(), "ncclNetPlugin_v11"), (nccl, "own_ib_table"))
+    )
+    assert len(ours) == (4 if chosen else 5)
+    assert ours == theirs
 
 
 def test_nccl_ib_hca(make: Make) -> None:
