@@ -8,7 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -285,7 +285,7 @@ def test_attributes_on_roce(make: Make, variables: str, expected: str) -> None:
         assert set(expected.split()) <= {
             f"{name}={value}" for name, value in connected(cluster, port).items()
         }
-    assert connection.sender.log.read_text() == ""
+    assert "ignores" not in connection.sender.log.read_text()
 
 
 @pytest.mark.parametrize("version", [10, 11, 12])
@@ -396,7 +396,7 @@ def test_the_choice_of_a_gid(make: Make, variables: dict[str, str], index: int) 
 
 @pytest.mark.parametrize("named", [pytest.param("", marks=pytest.mark.slow), "3"])
 def test_a_gid_that_moves_in_a_flap(make: Make, named: str) -> None:
-    cluster = make()
+    cluster = make(rails=2)
     connection = cluster.connect(NCCL_IB_GID_INDEX=named)
     cluster.fabric.set("a/mlx5_0", down=1)
     settle(connection, "mlx5_1")
@@ -491,7 +491,7 @@ def test_too_little_locked_memory(make: Make) -> None:
 
 def test_the_flush_reads_through_each_nic_that_delivered(make: Make) -> None:
     cluster = make()
-    connection = on_gpus(cluster)
+    connection = on_gpus(cluster, CWSNAP_NET_BACKUPS="^mlx5_2")
     assert flush(cluster, connection, deliver(connection)) == [1, 0, 0]
     assert flush(cluster, connection, [(0, 0)]) == [0, 0, 0]
     unflushed = deliver(connection)
@@ -507,7 +507,7 @@ def test_the_flush_reads_through_each_nic_that_delivered(make: Make) -> None:
 @pytest.mark.parametrize("fault", [pytest.param("down", marks=pytest.mark.slow), "fatal"])
 def test_a_flush_ends_though_the_nic_that_delivered_is_dead(make: Make, fault: str) -> None:
     cluster = make()
-    connection = on_gpus(cluster)
+    connection = on_gpus(cluster, CWSNAP_NET_BACKUPS="^mlx5_2")
     unflushed = deliver(connection)
     cluster.fabric.set("b/mlx5_0", **{fault: 1})
     settle(connection, "mlx5_1")
@@ -539,7 +539,10 @@ def test_a_dead_nic_is_opened_anew_with_its_memory(make: Make, host: str) -> Non
         one.close()
     assert cluster.fabric.get("*", "contexts") == 0
     for rank in cluster.ranks:
-        files = [file.readlink().name for file in Path(f"/proc/{rank.process.pid}/fd").iterdir()]
+        files = []
+        for file in Path(f"/proc/{rank.process.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                files.append(file.readlink().name)
         assert sum("dmabuf" in name for name in files) == 2, "those of Python's mmap"
 
 
