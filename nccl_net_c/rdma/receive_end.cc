@@ -117,7 +117,8 @@ int ReceiveEnd::test_flush(Pending& request, int* done) {
   const Gate::Entry inside(gate_);
   if (!inside) return abi::kSuccess;
   if (!flush.ticket.number) begin(flush);
-  if (!flusher_.is_done(flush.ticket)) return error();
+  // A sender may close as soon as its last message has arrived. Our queue pairs are long gone once that is an error.
+  if (!flusher_.is_done(flush.ticket) && !error()) return abi::kSuccess;
   // Only now, or a later flush could overtake this one. A rail that was left after this one began stays.
   if (flush.ticket.number > left_at_ticket_) unflushed_ = 0;
   *done = 1;

@@ -517,6 +517,16 @@ def test_a_flush_ends_though_the_nic_that_delivered_is_dead(make: Make, fault: s
     assert flush(cluster, connection, deliver(connection)) == [1, 1, 0]
 
 
+def test_a_flush_ends_though_the_sender_has_closed(make: Make) -> None:
+    cluster = make()
+    connection = on_gpus(cluster)
+    unflushed, never = deliver(connection), connection.receive(5)
+    connection.sender.close(connection.sending, True)
+    with pytest.raises(NetError):
+        connection.wait(never)
+    flush(cluster, connection, unflushed)
+
+
 # -- A NIC that dies ----------------------------------------------------------------------------------------
 
 
