@@ -127,9 +127,10 @@ void SendEnd::switch_to(Trials::Candidate& winner, int64_t now) {
     const bool splits = adaptive < 0 ? !path_->rail.port.ethernet : adaptive;
     split_above_ = splits ? transport.options.adaptive_above : UINT32_MAX;
   }
+  use_of(path_->rail).peer_rail = winner.peer;
+  transport.close_failed();  // the fence, if the queue pairs could not be destroyed; it may take the new path too
   say(notice);
   trials_.end(true);
-  use_of(path_->rail).peer_rail = winner.peer;
   present_ = &winner;
   switched_at_ = now;
   broken_here_or_there_ = silent_ = peer_leaves_ = struck_ = false;
