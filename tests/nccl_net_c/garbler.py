@@ -8,6 +8,7 @@ import select
 import socket
 import struct
 import threading
+import time
 from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
@@ -36,9 +37,10 @@ class Garbler(threading.Thread):
         self._draw = random.Random(seed)  # noqa: S311
         self._ending = threading.Event()
         self._lanes: list[Lane] = []
-        self._sent, self._heard = [0, 0], [0, 0]
+        self._told: tuple[list[bytes], ...] = ([], [])
+        self._heard = [0, 0]
         self._recent: deque[bytes] = deque(maxlen=6)
-        self._path = bytes(8)
+        self._path, self._next_at = bytes(8), 0.0
 
     def __enter__(self) -> Garbler:
         self.start()
@@ -71,12 +73,16 @@ class Garbler(threading.Thread):
         self._lanes = [Lane(connection) for connection in connections]
         for connection in connections:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        handshake = 3  # frames
+        for side in (TO_RECEIVER, TO_SENDER, TO_RECEIVER):  # greeting, hello, welcome
+            self._pass_on(side)
+        for lane, told in zip(self._lanes, self._told, strict=True):  # some were lost with the last lane
+            for number, notice in enumerate(told):
+                lane.say(Frame(CONTROL, length=len(notice), message=number), notice)
         while not self._ending.is_set():
             for connection in select.select(connections, [], [], 0.001)[0]:
                 self._pass_on(connections.index(connection))
-                handshake -= 1
-            if self.left and handshake < 0:
+            if self.left and time.monotonic() >= self._next_at:  # so that real switches get through
+                self._next_at = time.monotonic() + 0.002
                 self.left -= 1
                 self._add(self._draw.choice((TO_RECEIVER, TO_SENDER)))
 
@@ -97,8 +103,8 @@ class Garbler(threading.Thread):
             )
 
     def _tell(self, side: int, notice: bytes) -> None:
-        self._lanes[side].say(Frame(CONTROL, length=len(notice), message=self._sent[side]), notice)
-        self._sent[side] += 1
+        self._lanes[side].say(Frame(CONTROL, length=len(notice), message=len(self._told[side])), notice)
+        self._told[side].append(notice)
 
     def _spoiled(self, notice: bytes) -> bytes:
         draw, spoiled = self._draw, bytearray(notice)
@@ -113,7 +119,7 @@ class Garbler(threading.Thread):
         chance = draw.random()
         if chance < 0.1:  # frames that are out of turn, too long, or acknowledge what was never sent
             length = draw.choice([0, 0, 1, NOTICE_BYTES, 256] * 4 + [257])
-            number = (self._sent[side] + draw.choice([-1, 1, 2**63])) % 2**64
+            number = (len(self._told[side]) + draw.choice([-1, 1, 2**63])) % 2**64
             frame = Frame(CONTROL, length=length, message=number, offset=draw.choice([0, 1, 2**64 - 1]))
             self._lanes[side].say(frame, draw.randbytes(length))
         elif chance < 0.2:  # a reason for a real switch

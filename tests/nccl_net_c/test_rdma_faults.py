@@ -48,7 +48,8 @@ def survives(folder: Path, program: list, setup: str, seed: int, faults: int, *o
 
 
 @pytest.mark.parametrize(
-    ("seed", "faults"), [(0, 1000), pytest.param(100, 10_000, marks=pytest.mark.slow)], ids=["1000", "10000"]
+    ("seed", "faults"),
+    [(0, 1000), *(pytest.param(seed, 2500, marks=pytest.mark.slow) for seed in (10, 20, 30, 40))],
 )
 def test_no_wrong_and_no_late_byte(tmp_path: Path, installed: list[Path], seed: int, faults: int) -> None:
     def one(number: int, setup: str) -> Counter[str]:

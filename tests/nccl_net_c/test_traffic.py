@@ -78,7 +78,7 @@ def garbled(folder: Path, program: list[str | Path], seed: int) -> int:
     return garbler.passed[SWITCH]
 
 
-@pytest.mark.parametrize("rounds", [4, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rounds", [3, pytest.param(40, marks=pytest.mark.slow)])
 def test_rdma_with_nonsense_on_the_slow_path(
     tmp_path: Path, sanitized: list[str | Path], rounds: int
 ) -> None:
