@@ -73,7 +73,7 @@ class RunningJob:
         self.ranks: list[subprocess.Popen[bytes]] = []
 
     def log(self) -> str:
-        return "".join(path.read_text() for path in sorted(self.folder.glob("*.err")))
+        return "".join(path.read_text() for path in sorted(self.folder.glob("*.err"), reverse=True))
 
     def steps(self) -> int:
         assert all(rank.poll() is None for rank in self.ranks), self.log()[-5000:]
