@@ -18,8 +18,7 @@ _BOARDS = {
     # SVE, BTI and pointer authentication. QEMU's own signing algorithm is much faster than Arm's.
     "aarch64": ("ttyAMA0", "-M virt -cpu max,pauth-impdef=on,sve256=on,sme=off"),
 }
-# With icount a busy machine's clock counts instructions, so a loaded host trips no timeouts.
-_OPTIONS = "-accel tcg -icount shift=2 -m 2048 -nodefaults -nic none -display none -serial stdio -no-reboot"
+_OPTIONS = "-accel tcg -m 2048 -nodefaults -nic none -display none -serial stdio -no-reboot"
 _DISK_MODULES = ("virtio_pci", "virtio_blk", "virtio_rng", "crc32c_generic", "ext4")
 _PASSED = "the script exited with 0"
 
@@ -93,6 +92,7 @@ def run(
     packages: Sequence[str] = (),
     files: Mapping[str, Path] | None = None,
     seconds: int = 1500,
+    skip_idle_time: bool = False,
 ) -> str:
     """Run `script` with BusyBox's `sh -e` and return the console's text. Fails unless the script succeeds.
 
@@ -101,10 +101,13 @@ def run(
     :param packages: of Debian 13, to unpack. The shell prefers its own commands unless given a path.
     :param files: maps paths in the machine to our files and folders.
     :param seconds: the machine is switched off after this time.
+    :param skip_idle_time: an idle machine's clock jumps to its next timer, so it never follows the host's.
     """
     console, board = _BOARDS[kernel.arch]
     command = [
         *f"timeout --foreground {seconds} qemu-system-{kernel.arch} {board} {_OPTIONS}".split(),
+        # A busy machine's clock counts instructions, so a loaded host trips no timeouts.
+        *("-icount", "shift=2,sleep=off" if skip_idle_time else "shift=2"),
         *("-kernel", str(kernel.image), "-initrd", "initrd", "-device", "virtio-rng-pci"),
         *("-append", f"console={console} quiet panic=-1 mitigations=off nokaslr cryptomgr.notests"),
         *("-drive", "file=disk,format=raw,if=virtio,cache=unsafe"),
