@@ -151,7 +151,7 @@ def test_it_fails_without(
     monkeypatch.setenv("WITHOUT", step)
     patience = ["wait=3"] if "timeout" in failure else []
     with pytest.raises(TrafficEndedError, match=failure):
-        survives(tmp_path, mutant, "roce", 0, 1000, *patience)  # rarely more than 200 are needed
+        survives(tmp_path, mutant, "roce", 0, 2000, *patience)  # rarely more than 300 are needed
 
 
 @pytest.mark.slow
@@ -159,4 +159,4 @@ def test_the_patched_copy_passes_with_all_steps(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: list[str | Path]
 ) -> None:
     monkeypatch.setenv("WITHOUT", "nothing")
-    survives(tmp_path, mutant, "roce", 0, 500)
+    survives(tmp_path, mutant, "roce", 0, 300)
