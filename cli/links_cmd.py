@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -162,7 +163,22 @@ def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], wait
         print_table(_HEADS, nics)
     if rails:
         print_table(_RAIL_HEADS, rails)
-    click.echo("\n".join(["", *_straggler_lines(waited_for)]))
+    click.echo("\n".join(["", *_pathless_lines(uses), *_straggler_lines(waited_for)]))
+
+
+def _pathless_lines(uses: list[NicUse]) -> list[str]:
+    """Name the processes with RDMA connections on no rail. They stop the job, and no single row shows it."""
+    pathless: Counter[tuple[str, int]] = Counter()
+    for use in uses:
+        if use.transport == "rdma":
+            pathless[use.node, use.pid] += use.home - use.lanes_up
+    lines = [
+        printable(f"NO WORKING PATH for {count} of the connections of process {pid} on {node}")
+        for (node, pid), count in pathless.items()
+        if count > 0
+    ]
+    fix = "  if this lasts, repair a rail that is down, or compare NCCL_IB_HCA and the cabling of the nodes"
+    return [*lines, fix] if lines else []
 
 
 def _straggler_lines(waited_for: Straggler) -> list[str]:

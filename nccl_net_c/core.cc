@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cstdio>
 #include <cstring>
 #include <mutex>
@@ -71,6 +72,11 @@ void close(Comm* comm) {
   });
 }
 
+// NCCL prints a plugin's warnings only with NCCL_DEBUG. One write, so that ranks don't mix their lines.
+void warn_always(const std::string& message) {
+  dprintf(STDERR_FILENO, "cw-snapshot: WARNING: %s\n", message.c_str());
+}
+
 }  // namespace
 
 int init(abi::Logger logger) {
@@ -84,14 +90,13 @@ int init(abi::Logger logger) {
     ++users;
     return abi::kSuccess;
   } catch (const std::runtime_error& error) {
+    const bool required = !strcasecmp(text_variable("NCCL_NET").c_str(), "cwsnap");
     warn(std::string(error.what()) +
-         ". This job goes on without link failover, unless NCCL_NET=cwsnap forbids that");
-    // NCCL prints a plugin's warnings only with NCCL_DEBUG. One write, so that ranks don't mix their lines.
+         (required ? "" : ". This job goes on without link failover, unless NCCL_NET=cwsnap forbids that"));
     if (const std::string asked = text_variable("CWSNAP_NET_TRANSPORT"); !asked.empty() && asked != "tcp")
-      dprintf(STDERR_FILENO, "cw-snapshot: WARNING: the net plugin can't use RDMA: %s. %s\n", error.what(),
-              strcasecmp(text_variable("NCCL_NET").c_str(), "cwsnap")
-                  ? "NCCL GOES ON WITHOUT THE PLUGIN, perhaps over TCP. With NCCL_NET=cwsnap it fails instead."
-                  : "NCCL WILL FAIL, as NCCL_NET=cwsnap asks.");
+      warn_always(std::string("the net plugin can't use RDMA: ") + error.what() +
+                  (required ? ". NCCL WILL FAIL, as NCCL_NET=cwsnap asks."
+                            : ". NCCL GOES ON WITHOUT THE PLUGIN, perhaps over TCP. With NCCL_NET=cwsnap it fails instead."));
     return abi::kSystemError;
   }
 }
@@ -173,9 +178,12 @@ int connect(int device, int traffic_class, void* to, void** sender) {
   std::memcpy(&handle, to, sizeof handle);
   if (device < 0 || device >= count_devices()) return abi::kInvalidArgument;
   if (handle.magic != magic() || handle.version != kProtocol || !handle.count) {
-    warn(handle.magic == (over_rdma ? kTcpMagic : kRdmaMagic)
-             ? "the peer uses the other transport: give all ranks the same CWSNAP_NET_TRANSPORT"
-             : "the peer does not use this plugin, or another version of it");
+    const std::string why = handle.magic != (over_rdma ? kTcpMagic : kRdmaMagic)
+                                ? "the peer does not use this plugin, or another version of it"
+                                : std::string("this rank uses ") + (over_rdma ? "RDMA and a peer TCP" : "TCP and a peer RDMA") +
+                                      ": give all ranks the same CWSNAP_NET_TRANSPORT";
+    warn(why);
+    if (static std::atomic<bool> told; !told.exchange(true)) warn_always("the net plugin can't connect: " + why);
     return abi::kInvalidUsage;
   }
   if (!handle.connecting) {

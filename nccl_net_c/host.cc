@@ -31,7 +31,8 @@ Host::Host()
       acceptor(*this) {
   if (nics.empty())
     throw std::runtime_error("no NIC is up, has an address and is chosen by CWSNAP_NET_IFNAME=" +
-                             settings.interfaces);
+                             settings.interfaces +
+                             (rdma ? ". That names interfaces for TCP; NCCL_IB_HCA chooses the RDMA ports" : ""));
   loop.start([this](int64_t missed) { return tick(missed); });
   std::string failure;
   loop.call([&] {

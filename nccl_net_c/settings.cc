@@ -56,7 +56,7 @@ Settings Settings::read() {
   Settings s;
   const std::string transport = text_variable("CWSNAP_NET_TRANSPORT");
   if (!transport.empty() && transport != "tcp" && transport != "rdma")
-    throw std::runtime_error("CWSNAP_NET_TRANSPORT=" + transport + " is neither tcp nor rdma");
+    throw std::runtime_error("CWSNAP_NET_TRANSPORT='" + transport + "' is neither 'tcp' nor 'rdma'");
   s.rdma = transport == "rdma";
   if (s.rdma) s.suspect_ms = kRdmaSuspect;
   s.interfaces = text_variable("CWSNAP_NET_IFNAME");

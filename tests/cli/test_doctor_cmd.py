@@ -94,11 +94,13 @@ def test_rdma_is_suggested_and_warned_of_only_once_chosen(
     monkeypatch.setattr(rdma_checks, "_LIBRARY", "libc.so.6")
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
     assert not found()
-    monkeypatch.setenv("CWSNAP_NET_TRANSPORT", "rdma")
-    assert found() == {"rdma": Severity.WARNING}
-    for port in "12":
+    for value in ("RDMA", "ib", "rdma ", "rdma"):
+        monkeypatch.setenv("CWSNAP_NET_TRANSPORT", value)
+        assert found() == {"rdma": Severity.WARNING}
+    for port, gain in (("1", "needs a second port"), ("2", "survives dead links")):
         (tmp_path / "class/infiniband/mlx5_0/ports" / port).mkdir(parents=True)
-    (healthy,) = rdma_checks.check_transport()
+        (healthy,) = rdma_checks.check_transport()
+        assert gain in healthy.what
     assert healthy.severity is Severity.OK
     assert "mlx5_0, mlx5_0:2" in healthy.what and "No real NIC" in healthy.what
     monkeypatch.setattr(rdma_checks, "_LIBRARY", str(tmp_path / "missing.so"))

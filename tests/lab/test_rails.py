@@ -97,6 +97,9 @@ def test_a_rail_is_taken_out_of_use(program: Path, engine: Engine, make_lab: Mak
 
     done = engine.run("network", "disable", "mlx5_1", "--node", "n2", "--within", "1s")
     assert done.code == ExitCode.WARNINGS and "of job talk has 1 connection that found no other" in done.out
+    assert "NO WORKING PATH" not in engine.ok("links", "talk").out
+    fabric.set("n1/mlx5_1", down=1)
+    eventually("it says so", lambda: "NO WORKING PATH for 1 of the" in engine.ok("links", "talk").out, 60)
     fabric.mend()
     engine.ok("network", "enable", "mlx5_0", "--node", "n1")
     eventually("it is home", lambda: column(engine, "state") == ["up", "standby", "up", "disabled"], 60)

@@ -480,6 +480,9 @@ def test_a_peer_with_the_other_transport_is_refused(cluster: Cluster, transports
     sender = cluster.start("a", CWSNAP_NET_TRANSPORT=transports[0])
     receiver = cluster.start("b", CWSNAP_NET_TRANSPORT=transports[1])
     assert error_of(lambda: Connection(sender, receiver)) == INVALID_USAGE
+    # Not through NCCL's log, which is off by default.
+    said = f"WARNING: the net plugin can't connect: this rank uses {transports[0].upper()} and a peer"
+    assert said in sender.log.read_text()
     assert "give all ranks the same CWSNAP_NET_TRANSPORT" in sender.log.read_text()
 
 
@@ -489,7 +492,7 @@ def test_a_peer_with_the_other_transport_is_refused(cluster: Cluster, transports
         ("bare", {}, "no RDMA device"),
         ("a", {"NCCL_IB_DISABLE": "1"}, "NCCL_IB_DISABLE=1"),
         ("a", {"NCCL_IB_HCA": "other"}, "NCCL_IB_HCA=other"),
-        ("a", {"CWSNAP_NET_TRANSPORT": "ib"}, "CWSNAP_NET_TRANSPORT=ib"),
+        ("a", {"CWSNAP_NET_TRANSPORT": "ib"}, "CWSNAP_NET_TRANSPORT='ib'"),
     ],
 )
 def test_without_rdma_there_is_no_tcp_instead(

@@ -23,16 +23,21 @@ def check_transport() -> Iterator[Finding]:
     What it lacks is a warning only if the environment chooses it: nobody has to use it, and a container
     brings its own library and limits.
     """
-    chosen = os.environ.get("CWSNAP_NET_TRANSPORT") == "rdma"
+    transport = os.environ.get("CWSNAP_NET_TRANSPORT", "")
+    if transport not in ("", "tcp", "rdma"):
+        what = f"CWSNAP_NET_TRANSPORT is {transport!r}, with which our net plugin does not start"
+        yield Finding("rdma", Severity.WARNING, what, fix="set it to 'rdma' or 'tcp'")
+    chosen = transport == "rdma"
     lack = Severity.WARNING if chosen else Severity.OK
     if not (rails := disabled_nics.rails()):
         if chosen:
             what = "CWSNAP_NET_TRANSPORT is rdma, but this machine has no RDMA device"
             yield Finding("rdma", lack, what, "/sys/class/infiniband", "load the NIC's driver, or unset it")
         return
+    gain = "and survives dead links" if len(rails) > 1 else "but needs a second port to survive a dead link"
     what = (
-        f"RDMA ports {', '.join(rails)}: with CWSNAP_NET_TRANSPORT=rdma our net plugin uses them, and "
-        "survives dead links. No real NIC has run that transport yet; see docs/guides/rdma.md"
+        f"RDMA ports {', '.join(rails)}: with CWSNAP_NET_TRANSPORT=rdma our net plugin uses them, "
+        f"{gain}. No real NIC has run that transport yet; see docs/guides/rdma.md"
     )
     yield Finding("rdma", Severity.OK, what)
     try:
