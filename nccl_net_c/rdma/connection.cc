@@ -192,7 +192,7 @@ std::string Connection::describe_lanes() const {
     const bool in_use = path_ && &path_->rail == &rail;
     // Only home is tried all the time, so only there a failure that has not been followed by a return still holds.
     const bool stands_by = may_use(use.rail) && !in_use && !(use.failed && use.rail == home_);
-    const char* state = in_use && !fault() ? "up" : rail.disabled ? "disabled" : stands_by ? "standby" : "down";
+    const char* state = in_use && !fault() && !alarmed() ? "up" : rail.disabled ? "disabled" : stands_by ? "standby" : "down";
     text += std::string(text.empty() ? "" : ",") + "{\"lane\":" + std::to_string(&use - uses_.data()) + ",\"nic\":\"" +
             rail.port.name + "\",\"state\":\"" + state +
             "\",\"bytes\":" + std::to_string(use.bytes + (in_use ? bytes_ - seen_bytes_ : 0)) +

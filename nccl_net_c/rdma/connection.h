@@ -57,6 +57,8 @@ class Connection : public Offload {
 
   virtual bool on_tick(int64_t now) = 0;
   virtual void on_notice(const Notice& notice) = 0;
+  // Whether this end is looking for another path because the present one has failed.
+  virtual bool alarmed() const { return false; }
   // Inside the gate: take the path's completions.
   virtual void poll() = 0;
   // Inside the gate: end the path for good, after taking what it has completed.

@@ -51,6 +51,7 @@ class SendEnd final : public Connection, private Trials::Owner {
   // The slow path, in switching.cc.
   bool on_tick(int64_t now) override;
   void on_notice(const Notice& notice) override;
+  bool alarmed() const override { return broken_here_or_there_ || silent_; }
   void watch(int64_t now);
   void raise_alarm(const char* why, bool silent, int64_t now);
   void note_working();

@@ -95,7 +95,7 @@ bool SendEnd::on_tick(int64_t now) {
     replay();
     replaying_ = open_ && posted_ != filled_;
   }
-  const bool failed = broken_here_or_there_ || silent_;
+  const bool failed = alarmed();
   if (failed && !waits_on(now)) return false;
   last_resort_ = false;  // `exhausted` is about the enabled rails
   last_resort_ = failed && trials_.exhausted();

@@ -427,6 +427,16 @@ def test_it_waits_while_no_rail_works(cluster: Cluster, fabric: Fabric) -> None:
     connection.check(received, sent, content(100))
 
 
+def test_a_sender_with_only_silent_rails_shows_none_as_up(cluster: Cluster, fabric: Fabric) -> None:
+    connection = cluster.connect()
+    connection.carry()
+    fabric.set("a/*", tx_loss=100)
+    received = connection.receive(100)
+    connection.until(lambda: connection.sender.rails() == [None])
+    fabric.mend()
+    connection.check(received, connection.send(content(100)), content(100))
+
+
 def test_it_gives_up_in_the_end(cluster: Cluster, fabric: Fabric) -> None:
     """Both ends get an error, and nothing goes over TCP, which works all along."""
     sender, receiver = cluster.start("a", CWSNAP_NET_GIVE_UP_S="1"), cluster.start("b")
