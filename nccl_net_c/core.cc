@@ -96,7 +96,8 @@ int init(abi::Logger logger) {
     if (const std::string asked = text_variable("CWSNAP_NET_TRANSPORT"); !asked.empty() && asked != "tcp")
       warn_always(std::string("the net plugin can't use RDMA: ") + error.what() +
                   (required ? ". NCCL WILL FAIL, as NCCL_NET=cwsnap asks."
-                            : ". NCCL GOES ON WITHOUT THE PLUGIN, perhaps over TCP. With NCCL_NET=cwsnap it fails instead."));
+                            : ". NCCL GOES ON WITHOUT THE PLUGIN, perhaps over TCP. "
+                              "With NCCL_NET=cwsnap it fails instead."));
     return abi::kSystemError;
   }
 }
@@ -180,7 +181,8 @@ int connect(int device, int traffic_class, void* to, void** sender) {
   if (handle.magic != magic() || handle.version != kProtocol || !handle.count) {
     const std::string why = handle.magic != (over_rdma ? kTcpMagic : kRdmaMagic)
                                 ? "the peer does not use this plugin, or another version of it"
-                                : std::string("this rank uses ") + (over_rdma ? "RDMA and a peer TCP" : "TCP and a peer RDMA") +
+                                : std::string("this rank uses ") +
+                                      (over_rdma ? "RDMA and a peer TCP" : "TCP and a peer RDMA") +
                                       ": give all ranks the same CWSNAP_NET_TRANSPORT";
     warn(why);
     if (static std::atomic<bool> told; !told.exchange(true)) warn_always("the net plugin can't connect: " + why);

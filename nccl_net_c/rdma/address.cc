@@ -72,14 +72,17 @@ std::optional<PortAddress> find_address(verbs::Context* context, const Port& por
 
 verbs::AddressVector route(const Port& port, const PortAddress& own, const PortAddress& peer, const Options& options,
                            int traffic_class) {
-  const auto either = [&](int setting) { return static_cast<uint8_t>(setting >= 0 ? setting : std::max(traffic_class, 0)); };
+  const auto either = [&](int setting) {
+    return static_cast<uint8_t>(setting >= 0 ? setting : std::max(traffic_class, 0));
+  };
   const bool other_subnet = !std::equal(own.gid.raw.begin() + 6, own.gid.raw.begin() + 8, peer.gid.raw.begin() + 6);
   verbs::AddressVector way{};
   way.port_num = port.number;
   way.sl = either(options.service_level) & 15;
   if (!port.ethernet) way.dlid = other_subnet && foreign_lid(peer.gid) ? foreign_lid(peer.gid) : peer.lid;
   way.is_global = port.ethernet || other_subnet || own.needs_grh;
-  if (way.is_global) way.grh = {peer.gid, 0, own.gid_index, 255, port.ethernet ? either(options.traffic_class) : uint8_t{}};
+  if (way.is_global)
+    way.grh = {peer.gid, 0, own.gid_index, 255, port.ethernet ? either(options.traffic_class) : uint8_t{}};
   return way;
 }
 

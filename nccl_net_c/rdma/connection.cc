@@ -192,13 +192,15 @@ std::string Connection::describe_lanes() const {
     const bool in_use = path_ && &path_->rail == &rail;
     // Only home is tried all the time, so only there a failure that has not been followed by a return still holds.
     const bool stands_by = may_use(use.rail) && !in_use && !(use.failed && use.rail == home_);
-    const char* state = in_use && !fault() && !alarmed() ? "up" : rail.disabled ? "disabled" : stands_by ? "standby" : "down";
+    const bool works = in_use && !fault() && !alarmed();
+    const char* state = works ? "up" : rail.disabled ? "disabled" : stands_by ? "standby" : "down";
     text += std::string(text.empty() ? "" : ",") + "{\"lane\":" + std::to_string(&use - uses_.data()) + ",\"nic\":\"" +
             rail.port.name + "\",\"state\":\"" + state +
             "\",\"bytes\":" + std::to_string(use.bytes + (in_use ? bytes_ - seen_bytes_ : 0)) +
             ",\"switches\":" + std::to_string(use.switches) +
             ",\"rtt_us\":0,\"failures\":" + std::to_string(use.failures) + ",\"last_event\":\"" + use.last_event +
-            "\",\"last_event_s\":" + std::to_string(use.last_event_at ? (now_ms() - use.last_event_at) / 1000 : -1) + "}";
+            "\",\"last_event_s\":" + std::to_string(use.last_event_at ? (now_ms() - use.last_event_at) / 1000 : -1) +
+            "}";
   }
   return text;
 }

@@ -29,10 +29,11 @@ void ReceiveEnd::on_notice(const Notice& notice) {
 void ReceiveEnd::open_trial(const Notice& notice) {
   const Endpoint& peer = notice.endpoint;
   const bool last_resort = notice.count == 1;
-  if (notice.sender_rail < kMostRails && may_use(notice.receiver_rail, last_resort) && peer.count - 1 < kMostQueuePairs) {
+  if (notice.sender_rail < kMostRails && may_use(notice.receiver_rail, last_resort) &&
+      peer.count - 1 < kMostQueuePairs) {
     auto& trial = trials_[{notice.sender_rail, notice.receiver_rail}];
-    trial = Path::make(*transport.rails[notice.receiver_rail], transport.receiver_options, {peer.count, kSlots, kSlots + 1},
-                       notice.path, *mailbox_memory_, peer.traffic_class);
+    trial = Path::make(*transport.rails[notice.receiver_rail], transport.receiver_options,
+                       {peer.count, kSlots, kSlots + 1}, notice.path, *mailbox_memory_, peer.traffic_class);
     if (trial) trial->begin_connect(peer, [&shared = transport] { shared.hurry(); });
   }
   unanswered_.push_back(notice.path);

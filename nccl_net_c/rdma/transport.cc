@@ -151,7 +151,8 @@ void Transport::tick() {
 std::string Transport::describe() const {
   std::string text;
   for (const auto& rail : rails)
-    text += std::string(text.empty() ? "" : ",") + "{\"nic\":\"" + rail->port.name + "\",\"address\":\"\",\"carrier\":" +
+    text += std::string(text.empty() ? "" : ",") + "{\"nic\":\"" + rail->port.name +
+            "\",\"address\":\"\",\"carrier\":" +
             ((rail->context ? rail->up : rail->port.active) ? "true" : "false") +
             ",\"disabled\":" + (rail->disabled ? "true" : "false") + "}";
   return text;

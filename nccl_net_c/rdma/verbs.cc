@@ -26,7 +26,8 @@ Device** list_with_present_names(int* count) {
     if (!(std::ifstream(device.dev_path + std::string("/ibdev")) >> name) || name == device.name) continue;
     const std::string path = device.ibdev_path;
     std::snprintf(device.name, sizeof device.name, "%s", name.c_str());
-    std::snprintf(device.ibdev_path, sizeof device.ibdev_path, "%s", (path.substr(0, path.rfind('/') + 1) + name).c_str());
+    std::snprintf(device.ibdev_path, sizeof device.ibdev_path, "%s",
+                  (path.substr(0, path.rfind('/') + 1) + name).c_str());
   }
   return all;
 }
