@@ -459,6 +459,8 @@ class Recovery:
             try:
                 return commit, self._restore(found, commit, nodes, offered.repository)
             except CwError as error:
+                if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
+                    self._check_holds()
                 if error.code in _TAKEN_OVER and self._jobs.shared:  # the job may run again by now
                     error.fix = HoldLostError(key=self._job).fix
                     raise

@@ -184,8 +184,11 @@ def test_a_run_that_wakes_up_starts_nothing(machines, successor):
     assert list(trees(a)) == (["n3"] if successor == "run" else [])
 
 
-@pytest.mark.parametrize("moment", ["call=End", "plan"])
-def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines, moment):
+@pytest.mark.parametrize(
+    ("moment", "longer"), [("call=End", 0), ("plan", 0), pytest.param("plan", 16, marks=pytest.mark.slow)]
+)
+def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(machines, moment, longer):
+    """:param longer: further seconds for which it is stopped, so that the agents hang up on it."""
     a, b, _ = machines
     a.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *SLEEP)
     a.take(*PATIENT)
@@ -197,9 +200,10 @@ def test_a_recovery_that_wakes_up_leaves_its_spare_to_the_job_that_has_got_it(ma
     eventually("it is stopped", lambda: process.poll() is not None or stopped([process.pid]))
     wait_for_holds_to_end(a)
     b.engine.ok("run", "--job-id", "other", "--nodes", "n3", *SLEEP)
+    time.sleep(longer)
     process.send_signal(signal.SIGCONT)
     printed = json.loads(process.communicate(timeout=200)[0])
-    assert printed.get("code") == "hold-lost"
+    assert printed.get("code") == "hold-lost", printed
     assert not any(words in str(printed) for words in ("trees were ended", "tries again"))
     assert len(trees(a)["n3"]) == 1
     assert places(b.engine.ok("recover", "train", "--json").json) == ["n1", "n4"]
