@@ -192,7 +192,9 @@ def test_random_faults_two_at_a_time(tmp_path: Path) -> None:
         fault = f"cable {port} down" if kind == "cable" else f"shape {port} {kind}"
         steps.append(Step(fault, mend + fault, choose.uniform(0.05, 0.45), 2 * SILENCE_MS, [0, 1, 2, None]))
     mend = "; ".join(f"shape {port}; cable {port} up" for port in broken)
-    check(tmp_path, [*steps, Step("all are mended", mend, 2, 2 * SILENCE_MS, [0, 1, 2])], MIXED)
+    steps.append(Step("all are mended", mend, 2, 2 * SILENCE_MS, [0, 1, 2]))
+    # As over a management network. On the rails, a switch may have to wait for TCP to dial a mended one.
+    check(tmp_path, steps, MIXED, CWSNAP_NET_IFNAME="=lo")
 
 
 def test_take_and_restore(files: Files, tmp_path: Path) -> None:
