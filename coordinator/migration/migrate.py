@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.migration.plan import (
     MigrationReport,
     MigrationRequest,
 )
-from cw_snapshot.coordinator.migration.ranks import RanksNotUp, await_ranks
+from cw_snapshot.coordinator.migration.ranks import UnconfirmedRanks, await_ranks
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures
@@ -294,7 +294,7 @@ class _Migration:
             self._confirm_ranks(job)
         self._refuse_if_lost(job)
 
-    def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> RanksNotUp:
+    def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
         cut, plans = self._done.results(migration_messages.CUT), self._of_sources(migration_messages.PLAN)
         ranks = {tree: cut.get(self._before[tree], {}).get("ranks", 0) for tree in trees}
         most_bytes = max(plan["gpu_bytes"] for plan in plans.values())

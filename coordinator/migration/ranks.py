@@ -15,7 +15,7 @@ from cw_snapshot.errors import CwError
 
 
 @dataclass(slots=True)
-class RanksNotUp:
+class UnconfirmedRanks:
     """The trees whose communicators are not known to be up, by number, each with its evidence."""
 
     lost: dict[int, str] = field(default_factory=dict)
@@ -24,14 +24,14 @@ class RanksNotUp:
 
 def await_ranks(
     job: ClusterJob, ranks: Mapping[int, int], cluster: Cluster, limit: timedelta, *, alone: bool
-) -> RanksNotUp:
+) -> UnconfirmedRanks:
     """Wait until these trees have their communicators, one has lost them, or `limit` has passed. A tree whose
     agent does not answer is not waited for.
 
     :param ranks: for each tree to ask about, how many ranks it had before the migration.
     :param alone: the job has one container.
     """
-    found, waiting, deadline = RanksNotUp(), dict(ranks), time.monotonic() + limit.total_seconds()
+    found, waiting, deadline = UnconfirmedRanks(), dict(ranks), time.monotonic() + limit.total_seconds()
     with cluster.connect([job.nodes[tree] for tree in ranks]) as clients:
         while waiting and not found.lost:
             questions = {

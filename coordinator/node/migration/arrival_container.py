@@ -63,11 +63,11 @@ class ArrivalContainer:
             former_addresses=former_addresses,
         )
 
-    def require_alive(self, job: str) -> None:
+    def require_alive(self) -> None:
         """Raise :class:`StandbyGoneError` if the container has ended since it was checked."""
         standby = self._waiting.placeholder
         if PausedProcess(standby.pid, standby.starttime).is_dying():
-            raise StandbyGoneError(job=job)
+            raise StandbyGoneError(job=self._job)
 
     def end_if_unfit(self, error: BaseException | None) -> None:
         """End the container with the error if its files have failed the migration. They would fail the next

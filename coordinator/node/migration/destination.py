@@ -139,7 +139,7 @@ class DestinationParticipant(MigrationParticipant):
 
     def _open(self) -> None:
         if self._into:
-            self._into.require_alive(self._request.job)  # the job is not paused yet
+            self._into.require_alive()  # the job is not paused yet
         self._target.open()
         if self._target.launched is not None:  # without a pre-copy, only REBUILD makes the tree
             self._register()
@@ -152,7 +152,7 @@ class DestinationParticipant(MigrationParticipant):
             if self._into:
                 if cause := self._into.limits.failure_cause():
                     raise cause from error
-                self._into.require_alive(self._request.job)
+                self._into.require_alive()
             raise
         self._target.reset(self._rerouting["routes"].get("outside", ()))
         self._register()
