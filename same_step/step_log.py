@@ -1,0 +1,61 @@
+"""The notes of the step under way, and their comparison with the first run's in a replay."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import traceback
+from typing import Any, NoReturn
+
+from .journal import StepRecord
+
+REFUSED = 86
+"""The exit status of a rank that refuses a replay."""
+
+
+def _users_line() -> str:
+    ours = (os.path.dirname(__file__), os.path.dirname(sys.modules["torch"].__file__ or ""))  # noqa: PTH120
+    lines = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe()))
+    return next((f" ({path}:{line})" for path, line in lines if not path.startswith(ours)), "")
+
+
+class StepLog:
+    """Step n ends with the n-th optimizer step. A note is a key, which names a call, and its result."""
+
+    def __init__(self) -> None:
+        self.step = 1
+        self.notes: list[tuple[Any, Any]] = []
+        self.stop = ""
+        """Why this step can't be skipped."""
+        self.unusable = ""
+        """Why the weights are no longer those that the last optimizer step has left."""
+        self.skipping = False
+        self.first_run: dict[int, StepRecord] = {}
+        self._expected: list[tuple[Any, Any]] = []
+
+    def next_step(self) -> None:
+        self.step, self.notes, self.stop, self.unusable = self.step + 1, [], "", ""
+        record = self.first_run.get(self.step)
+        self._expected = pickle.loads(record.notes) if record else []  # noqa: S301 - from this job
+
+    def refuse(self, why: str) -> NoReturn:
+        """End the rank at once. An exception could be caught, and the script go on with wrong values."""
+        os.write(2, f"cw-snapshot: step {self.step} can't be replayed: {why}{_users_line()}\n".encode())
+        os._exit(REFUSED)
+
+    def cannot_skip(self, why: str) -> None:
+        if self.skipping:
+            self.refuse(why)
+        self.stop = self.stop or why + _users_line()
+
+    def expect(self, key: Any, name: str) -> Any:
+        """Return the first run's result of the next call; None if the journal does not reach so far."""
+        if len(self.notes) >= len(self._expected):
+            if self.skipping:
+                self.refuse(f"{name} was not called in the first run")
+            return None
+        old_key, result = self._expected[len(self.notes)]
+        if old_key != key:
+            self.refuse(f"{name} has other inputs than in the first run, or another call came here")
+        return result
