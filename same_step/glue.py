@@ -12,7 +12,7 @@ from . import marks, results
 from .step_log import StepLog
 
 
-class GlueMode(TorchDispatchMode):  # type: ignore[misc]
+class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     """Journals each operator that reads a tainted tensor, and answers it from the journal in a replay."""
 
     def __init__(self, log: StepLog) -> None:

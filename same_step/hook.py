@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import IO, Any, Callable
 
 from . import marks, results
-from .glue import GlueMode
+from .glue import JournalingMode
 from .journal import StepGate, StepRecord
 from .plan import UNWATCHED_STEPS, RescueReport
 from .regions import RegionRunner
@@ -40,7 +40,7 @@ class RankHook:
 
     def __init__(self) -> None:
         self.log, self.state = StepLog(), TrainingState()
-        self.glue, self.regions = GlueMode(self.log), RegionRunner(self.log, self.state)
+        self.glue, self.regions = JournalingMode(self.log), RegionRunner(self.log, self.state)
         self.gate: StepGate | None = None
         self.replay: RankReplay | None = None
         """None again once the replay is proven."""

@@ -57,6 +57,8 @@ def tensors_in(value: Any) -> list[Any]:
 
 def bytes_of(tensor: Any) -> memoryview:
     """Return a tensor's bytes in row order. `Tensor.numpy` would make its storage unresizable for good."""
+    if not tensor.is_cpu:  # reading its address would crash the rank
+        raise TypeError(f"the same-step hook can't read a tensor on {tensor.device}")
     dense = tensor if tensor.is_contiguous() else tensor.detach().contiguous()
     if not dense.nbytes:
         return memoryview(b"")
