@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TypedDict
 
 UNWATCHED_STEPS = 4
@@ -76,10 +77,10 @@ def _sources(
     own, found = prints[rank], []
     if target not in own:
         raise RollbackNeededError(f"the journal of rank {rank} lacks step {target}")
-    order = sorted(donors, key=lambda donor: donor != rank)
+    itself = [rank] if rank in donors else []
     for position in range(len(own[target])):
         at = slice(position, position + 1)
-        for donor in order:
+        for donor in chain(itself, donors):
             theirs = prints[donor]
             if all(
                 own[step][at] == theirs[step][at] for step in own.keys() & theirs.keys() if step <= target
