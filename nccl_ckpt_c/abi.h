@@ -14,6 +14,7 @@ enum Result : int {
   kSystemError = 2,
   kInvalidArgument = 4,
   kInvalidUsage = 5,
+  kRemoteError = 6,
   kInProgress = 7,
   kTimeout = 8,
 };

@@ -35,12 +35,13 @@ class ConfigCopy {
   ConfigCopy(const ConfigCopy&) = delete;
 
   void* data() { return words_.data(); }
+  bool blocking() const { return static_cast<uint32_t>(words_[kBlocking]); }  // also if unset
   // False if a field that is newer than we are points to memory: we can't know how much of that to keep.
   bool complete() const { return complete_; }
 
  private:
-  static constexpr size_t kNetName = 4, kCommName = 6, kKnownWords = 15;  // nccl.h of 2.32
-  static constexpr uint32_t kUnsetInt = 0x80000000;                       // NCCL_CONFIG_UNDEF_INT
+  static constexpr size_t kBlocking = 2, kNetName = 4, kCommName = 6, kKnownWords = 15;  // nccl.h of 2.32
+  static constexpr uint32_t kUnsetInt = 0x80000000;  // NCCL_CONFIG_UNDEF_INT
   std::vector<uintptr_t> words_;
   std::list<std::string> strings_;
   bool complete_ = true;

@@ -1,6 +1,7 @@
 // Wraps the NCCL features that prevent a take: windows, signals, the device API and suspension. They work as
 // usual, but we can't recreate the state that they leave in a communicator.
 #include "gate.h"
+#include "rescue.h"
 
 namespace cwsnap {
 
@@ -66,6 +67,7 @@ CW_EXPORT Result ncclCommResume(Handle comm) {
 }
 
 CW_EXPORT Result ncclCommRevoke(Handle comm, int flags) {
+  rescue::wait_before_abort(comm);
   return refusal(comm, __func__, kForGood, [&] { return REAL(ncclCommRevoke)(comm, flags); });
 }
 

@@ -88,6 +88,7 @@ LocalCall::~LocalCall() {
   if (!--self.visitors) self.changed.notify_all();
 }
 
+const void* this_thread() { return &thread; }
 void forget_thread() { thread = {}; }
 
 // A group waits at its first call, not here: torch wraps its aborts in one.

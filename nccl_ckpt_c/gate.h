@@ -51,6 +51,7 @@ class LocalCall : public Access {
   ~LocalCall();
 };
 
-void forget_thread();  // in a forked child
+const void* this_thread();  // as in an Effect
+void forget_thread();       // in a forked child
 
 }  // namespace cwsnap

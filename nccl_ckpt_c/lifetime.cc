@@ -4,11 +4,13 @@
 
 #include "control.h"
 #include "gate.h"
+#include "rescue.h"
 
 namespace cwsnap {
 namespace {
 
 constexpr int kNoColor = -1;
+constexpr int kShrinkAborts = 1;  // NCCL_SHRINK_ABORT
 constexpr uint64_t kFixedMagic = 0x0280028002800280;  // of an id from NCCL_COMM_ID (NCCL's bootstrap.cc)
 
 // FNV-1a.
@@ -150,6 +152,7 @@ CW_EXPORT Result ncclCommShrink(Handle parent, int* excluded, int count, Handle*
     return REAL(ncclCommShrink)(parent, excluded, count, to, config, flags);
   };
   if (!is_ours(parent)) return function(out);
+  if (flags & kShrinkAborts) rescue::wait_before_abort(parent);
   Call call(parent, Call::uncounted);
   if (call.result) return call.result;
   parent = call.real;
@@ -176,6 +179,7 @@ CW_EXPORT Result ncclCommGrow(Handle parent, int size, const UniqueId* id, int r
 CW_EXPORT Result ncclCommFinalize(Handle handle) {
   auto& real = REAL(ncclCommFinalize);
   if (!is_ours(handle)) return real(handle);
+  rescue::wait_while_error_is_hidden(handle);
   Call call(handle, Call::counted);
   if (call.result) return call.result;
   call.count(call.comm->calls);
@@ -187,6 +191,7 @@ CW_EXPORT Result ncclCommFinalize(Handle handle) {
 CW_EXPORT Result ncclCommDestroy(Handle handle) {
   auto& real = REAL(ncclCommDestroy);
   if (!is_ours(handle)) return real(handle);
+  rescue::wait_while_error_is_hidden(handle);
   Call call(handle, Call::counted);
   if (!call.comm || call.comm->leaving) return call.result;
   call.count(call.comm->calls);
@@ -197,10 +202,11 @@ CW_EXPORT Result ncclCommDestroy(Handle handle) {
   return call.result;
 }
 
-// Never waits. Once armed we stay in the take, because peers may be down and need us to come up.
+// Never waits for a take. Once armed we stay in the take, because peers may be down and need us to come up.
 CW_EXPORT Result ncclCommAbort(Handle handle) {
   auto& real = REAL(ncclCommAbort);
   if (!is_ours(handle)) return real(handle);
+  rescue::wait_before_abort(handle);
   Access access;
   Process& self = access.self;
   CommRank* comm = self.find(handle);

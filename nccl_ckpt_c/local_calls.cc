@@ -1,5 +1,6 @@
 // Wraps the NCCL calls that must never wait for a take, because watchdogs and allocators hold locks in them.
 #include "gate.h"
+#include "rescue.h"
 
 namespace cwsnap {
 namespace {
@@ -37,7 +38,7 @@ CW_EXPORT Result ncclCommGetAsyncError(Handle handle, Result* out) {
   const Lock lock(process().mutex);
   CommRank* comm = process().find(handle);
   if (!comm || !out) return kInvalidArgument;
-  *out = comm->poll();
+  *out = rescue::visible_state(process(), *comm);
   return kSuccess;
 }
 

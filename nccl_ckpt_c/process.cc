@@ -69,6 +69,10 @@ bool Process::has_room(size_t comms) {
 
 CommRank* Process::add() {
   if (state == State::lost && living.empty()) enter(State::running);  // the job starts over
+  if (rescue_ends && *rescue_ends <= std::chrono::steady_clock::now() && living.empty()) {
+    rescue_ends.reset();
+    peer_lost = false;
+  }
   auto* comm = new CommRank;
   comm->handle = reinterpret_cast<Handle>(zeros + kStride * handles++);
   all.push_back(comm);
@@ -135,6 +139,7 @@ bool Process::busy() {
 std::set<std::string> Process::all_refusals() {
   auto found = refusals;
   if (overdue && !*overdue) found.insert("a communicator that could not be destroyed");
+  if (held_calls) found.insert("a communicator that has failed");
   for (CommRank* comm : living) {
     for (const auto& [name, count] : comm->refusals)
       if (count > 0) found.insert(name);

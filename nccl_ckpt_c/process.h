@@ -1,6 +1,7 @@
 // What we know about this process's communicators, and where it stands in a take. One mutex guards it all.
 #pragma once
 
+#include <chrono>
 #include <condition_variable>
 #include <map>
 #include <memory>
@@ -111,6 +112,11 @@ struct Process {
   bool preparing = false, wants_up = false, verbs_closed = false;
   // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.
   bool loss_reported = false;
+
+  // See rescue.h.
+  std::optional<std::chrono::steady_clock::time_point> rescue_ends;
+  bool peer_lost = false;
+  int held_calls = 0;
 
   bool has_room(size_t comms);
   CommRank* add();

@@ -1,12 +1,12 @@
 // Wraps NCCL's collectives, sends and receives. Each wrapper translates its arguments and passes them on.
 #include "gate.h"
+#include "rescue.h"
 
 namespace cwsnap {
 namespace {
 
 template <typename Prepare, typename Function>
-Result transfer(Handle& handle, Stream stream, Prepare prepare, Function function) {
-  if (!is_ours(handle)) return function();
+Result launch(Handle& handle, Stream stream, Prepare prepare, Function function) {
   const bool captured = cuda::capturing(stream);
   Call call(handle, captured ? Call::uncounted : Call::counted);
   if (call.result) return call.result;
@@ -15,6 +15,16 @@ Result transfer(Handle& handle, Stream stream, Prepare prepare, Function functio
   handle = call.real;
   prepare(call);
   return call.result = call.run(function);
+}
+
+template <typename Prepare, typename Function>
+Result transfer(Handle& handle, Stream stream, Prepare prepare, Function function) {
+  if (!is_ours(handle)) return function();
+  const Handle ours = handle;
+  const Result result = launch(handle, stream, prepare, function);
+  // NCCL returns a communicator's asynchronous error from each later call.
+  if (rescue::from_lost_peer(result)) rescue::wait_while_error_is_hidden(ours);
+  return result;
 }
 
 template <typename Function>

@@ -1,0 +1,19 @@
+// Keeps a rank alive, and its collectives hanging, after a peer is lost, so that its weights can be rescued.
+// An aborted kernel ends as if it had succeeded, and the kernels behind it then run on wrong data
+// (pytorch#44411). Does nothing unless CWSNAP_SAME_STEP_WAIT_S is a positive number.
+#pragma once
+
+#include "process.h"
+
+namespace cwsnap::rescue {
+
+inline bool from_lost_peer(Result result) { return result == kRemoteError || result == kSystemError; }
+
+// What ncclCommGetAsyncError tells the job. Needs the mutex.
+Result visible_state(Process&, CommRank&);
+
+// These two take the mutex, and return when the time for the rescue is over at the latest.
+void wait_while_error_is_hidden(Handle);
+void wait_before_abort(Handle);  // also while the communicator's GPU has unfinished work
+
+}  // namespace cwsnap::rescue
