@@ -32,7 +32,7 @@ EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 def goodput_command(
     context: CommandContext, example: str | None, print_inputs: bool, file: Path | None
 ) -> None:
-    """Simulate what failures cost a fleet with snapshots, migration, the job's own checkpoints, or a mix.
+    """Simulate what failures cost a fleet with snapshots, same-step, migration or the job's own checkpoints.
 
     FILE holds the inputs (docs/guides/goodput.md). The command needs no root, policy or repository.
 
@@ -77,6 +77,8 @@ def _notes(inputs: GoodputInputs) -> list[str]:
     notes = ["cw-snapshot has not been measured on GPUs, and migrates GPU jobs only by take and restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
+    if (fleet := inputs.fleet()).snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
+        notes.append("same-step needs data-parallel replicas; without them, set same_step_rollbacks: 100%")
     if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
         notes.append(f"fitted to the published results, so agreement is no proof: {', '.join(fitted)}")
     if plain := inputs.without_unit():

@@ -12,11 +12,11 @@ from typing import Literal
 @dataclass(frozen=True, slots=True)
 class GoodputInput:
     """One input of the goodput simulator, as text, and where its value comes from. The origin `fitted` means
-    that it was chosen to reproduce a published result.
+    that it was chosen to reproduce a published result, and `measured` that one of our benchmarks gave it.
     """
 
     value: str
-    origin: Literal["published", "fitted", "assumption", "yours"]
+    origin: Literal["published", "measured", "fitted", "assumption", "yours"]
     source: str
 
 
@@ -37,6 +37,11 @@ _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
 
+_SAME_STEP = {
+    "same_step_catch_up": GoodputInput("10%", "assumption", f"{_UNMEASURED}: a replay runs only the loop"),
+    "same_step_rollbacks": GoodputInput("10%", "assumption", "some failures leave no replica"),
+    "same_step_overhead": GoodputInput("1%", "assumption", f"{_UNMEASURED}: the hook's work in each step"),
+}
 _FLEET = {
     "gpus": GoodputInput("4096", "assumption", "an example"),
     "gpus_per_node": GoodputInput("8", "assumption", "a usual node"),
@@ -56,6 +61,8 @@ _FLEET = {
     ),
     "snapshot_lag": GoodputInput("5m", "assumption", f"{_UNMEASURED}: 640 GB a node at about 2 GB/s"),
     "snapshot_restart": GoodputInput("6m", "assumption", f"{_UNMEASURED}: 1 min to detect, 5 min to restore"),
+    **_SAME_STEP,
+    "step": GoodputInput("10s", "assumption", "an example"),
     "migration_share": GoodputInput("30%", "assumption", "only failures that give warning"),
     "migration_pause": GoodputInput("10m", "assumption", f"{_UNMEASURED}: 5 min to take, 5 min to restore"),
     "spares": GoodputInput("2", "assumption", "an example"),

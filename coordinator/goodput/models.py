@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from statistics import fmean, stdev
 from typing import Literal
@@ -50,6 +50,10 @@ class Fleet:
     snapshot_pause: float
     snapshot_lag: float
     snapshot_restart: float
+    same_step_catch_up: float
+    same_step_rollbacks: float
+    same_step_overhead: float
+    step: float
     migration_share: float
     migration_pause: float
     spares: int
@@ -71,6 +75,14 @@ class _Strategy:
     lag: float
     restart: float
     moved: float
+    replayed: float = 0
+    """The share of the failures that no migration avoids after which the job goes on at the same step."""
+    overhead: float = 0
+    """The time that the same-step hook adds, as a share of the work."""
+
+    def redone_share(self, fleet: Fleet) -> float:
+        """Return the mean cost of the work since the last save after a failure, as a share of that work."""
+        return 1 - self.replayed * (1 - fleet.same_step_catch_up)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +118,7 @@ class StrategyResult:
 
 def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
     """Estimate the GPU time lost with each way to handle failures that the inputs enable (checkpoints,
-    snapshots, migration), both by simulation and by a linear formula.
+    snapshots, same-step, migration), both by simulation and by a linear formula.
     """
     return [
         StrategyResult(
@@ -129,27 +141,35 @@ def best_strategies(results: list[StrategyResult]) -> list[str]:
 
 
 def _strategies(f: Fleet) -> Iterator[_Strategy]:
-    for name, wanted, pause, lag, restart in (
-        ("checkpoints", f.checkpoint_interval, f.checkpoint_pause, f.checkpoint_lag, f.checkpoint_restart),
-        ("snapshots", f.snapshot_interval, f.snapshot_pause, f.snapshot_lag, f.snapshot_restart),
+    checkpoints = _Strategy("checkpoints", 0, f.checkpoint_pause, f.checkpoint_lag, f.checkpoint_restart, 0)
+    snapshots = _Strategy("snapshots", 0, f.snapshot_pause, f.snapshot_lag, f.snapshot_restart, 0)
+    same_step = replace(
+        snapshots, name="same-step", replayed=1 - f.same_step_rollbacks, overhead=f.same_step_overhead
+    )
+    for s, wanted in (
+        (checkpoints, f.checkpoint_interval),
+        (snapshots, f.snapshot_interval),
+        (same_step, f.snapshot_interval if same_step.replayed else "off"),
     ):
         if wanted == "off":
             continue
         for moved in sorted({0.0, f.migration_share}):
             # A save does not begin before the last one has ended.
-            every = _optimal(f, pause, lag, moved) if wanted == "optimal" else max(wanted, lag)
-            interval = min(every, f.work)
-            yield _Strategy(f"{name}+migration" if moved else name, interval, pause, lag, restart, moved)
+            every = _optimal(f, s, moved) if wanted == "optimal" else max(wanted, s.lag)
+            name = f"{s.name}+migration" if moved else s.name
+            yield replace(s, name=name, interval=min(every, f.work), moved=moved)
     if f.migration_share:
         yield _Strategy("migration", f.work, 0, 0, f.checkpoint_restart, f.migration_share)
 
 
-def _optimal(fleet: Fleet, pause: float, lag: float, moved: float) -> float:
-    if moved == 1:
+def _optimal(fleet: Fleet, s: _Strategy, moved: float) -> float:
+    """Return the best interval between saves. Failures that cost only a share of the work since the last save
+    count as that many fewer failures.
+    """
+    if not (share := (1 - moved) * s.redone_share(fleet)):
         return fleet.work
-    mtbf = fleet.mtbf / (1 - moved)
     return choose_interval(
-        pause=pause, durable=lag, mtbf_per_node=mtbf, nodes=1, least=1, most=fleet.work
+        pause=s.pause, durable=s.lag, mtbf_per_node=fleet.mtbf / share, nodes=1, least=1, most=fleet.work
     ).seconds
 
 
@@ -157,22 +177,22 @@ def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     """Estimate the lost GPU time as failure rate times mean cost of a failure, as vendors' published
     calculators do.
     """
-    paused, redone = lost_fractions(
-        s.interval, s.pause, fleet.mtbf / (1 - s.moved) if s.moved < 1 else math.inf
-    )
+    share = (1 - s.moved) * s.redone_share(fleet)
+    paused, redone = lost_fractions(s.interval, s.pause, fleet.mtbf / share if share else math.inf)
     saves = s.interval < fleet.work
-    rollbacks = (1 - s.moved) / fleet.mtbf
+    restarts = (1 - s.moved) / fleet.mtbf
     load, empty = fleet.spare_refill / fleet.mtbf, 1.0
     for count in range(1, fleet.spares + 1):  # Erlang's loss formula
         empty = load * empty / (count + load * empty)
     shares = {
         "pauses": paused if saves else 0,
-        "redone": redone + (rollbacks * s.lag if saves else 0),
-        "restarts": rollbacks * s.restart,
+        "redone": redone + (share * s.lag / fleet.mtbf if saves else 0) + restarts * s.replayed * fleet.step,
+        "restarts": restarts * s.restart,
         "moves": s.moved * fleet.migration_pause / fleet.mtbf,
         "waiting": empty * fleet.wait_without_spare / fleet.mtbf,
     }
-    useful = 1 - sum(shares.values())
+    useful = (1 - sum(shares.values())) / (1 + s.overhead)
+    shares["hook"] = useful * s.overhead
     return None if useful < 1 / _SLOWEST else _estimate(fleet, shares, 0, fleet.work / useful / fleet.mtbf)
 
 
@@ -183,7 +203,7 @@ def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     random = Random(fleet.seed)  # noqa: S311
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
     budget = runs * fleet.work * _SLOWEST
-    lost = dict.fromkeys(("pauses", "redone", "restarts", "moves", "waiting"), 0.0)
+    lost = dict.fromkeys(("pauses", "redone", "restarts", "moves", "waiting", "hook"), 0.0)
     walls, failures = [], 0
     for _ in range(runs):
         wall, count = _run(fleet, s, random, budget, lost)
@@ -207,8 +227,9 @@ def _run(
     """
     pauses = (math.ceil(fleet.work / s.interval) - 1) * s.pause
     lost["pauses"] += pauses
-    # `done` and `saved` are times in an undisturbed run, which includes the pauses.
-    end, cycle = fleet.work + pauses, s.interval + s.pause
+    lost["hook"] += fleet.work * s.overhead
+    # `done` and `saved` are times in an undisturbed run, which includes the pauses and the hook.
+    end, cycle = fleet.work * (1 + s.overhead) + pauses, s.interval * (1 + s.overhead) + s.pause
     now = failure = done = saved = 0.0
     failures = 0
     refills = deque[float]()
@@ -234,10 +255,15 @@ def _run(
             now += fleet.migration_pause
         else:
             saved = max(saved, (done - s.lag) // cycle * cycle)
-            lost["redone"] += done - saved
             lost["restarts"] += s.restart
             now += s.restart
-            done = saved
+            if s.replayed and random.random() < s.replayed:
+                catching_up = fleet.same_step_catch_up * (done - saved) + fleet.step
+                lost["redone"] += catching_up
+                now += catching_up
+            else:
+                lost["redone"] += done - saved
+                done = saved
     return math.inf, failures
 
 

@@ -83,6 +83,27 @@ def test_optimal_is_dalys_interval_for_the_failures_that_no_move_avoids(ask: Ask
     assert minutes == pytest.approx([56.7, 116.7], rel=0.005)
 
 
+def test_same_step_without_rollbacks_agrees_with_the_exact_formula(ask: Ask) -> None:
+    """No work is undone, so failures fall evenly on the intervals, which the hook makes 63 minutes long."""
+    same_step = {"same_step_rollbacks": "0%", "same_step_catch_up": "20%", "same_step_overhead": "5%"}
+    takes = {"snapshot_interval": "1h", "snapshot_pause": "0s", "snapshot_lag": "0s"}
+    found = ask(**ONLY_CHECKPOINTS, **same_step, **takes, mtbf="100m", snapshot_restart="6m", step="2m")
+    simulated, linear = (found["same-step"][model] for model in ("simulated", "linear"))
+    exact = 1 - 100 / (100 + 6 + 0.2 * 63 / 2 + 2) / 1.05
+    assert abs(simulated["loss"] - exact) < 2 * simulated["margin"] < 0.005
+    assert simulated["parts"]["hook"] == pytest.approx(0.05 * (1 - simulated["loss"]))
+    assert linear["loss"] == pytest.approx(1 - (1 - (6 + 0.2 * 60 / 2 + 2) / 100) / 1.05)
+
+
+def test_same_step_takes_less_often_and_some_failures_still_roll_back(ask: Ask) -> None:
+    fleet = {"mtbf": "6h", "snapshot_pause": "5m", "migration_share": "0%", "checkpoint_interval": "off"}
+    found = ask(**fleet, same_step_rollbacks="25%", same_step_catch_up="0%", step="0s")["same-step"]
+    assert found["interval_seconds"] / 60 == pytest.approx(116.7, rel=0.005)
+    redone = 0.25 * (116.7 / 2 + 5) / 360
+    assert found["linear"]["parts"]["redone"] == pytest.approx(redone, rel=0.01)
+    assert found["simulated"]["parts"]["redone"] == pytest.approx(redone, rel=0.1)
+
+
 def test_takes_do_not_overlap(ask: Ask) -> None:
     eager, possible = (ask(snapshot_interval=every, snapshot_lag="5m", work="3d") for every in ("1m", "5m"))
     assert eager["snapshots"] == possible["snapshots"]
@@ -111,12 +132,14 @@ def test_spares_run_out_and_cost(ask: Ask) -> None:
         ({"checkpoint_pause": "9m", "migration_pause": "2h"}, {"snapshots"}),
         ({"checkpoint_pause": "9m"}, {"snapshots+migration"}),
         ({"migration_share": "100%", "checkpoint_interval": "1h", "snapshot_interval": "1h"}, {"migration"}),
+        ({"same_step_rollbacks": "10%", "migration_pause": "1h"}, {"same-step"}),
+        ({"same_step_rollbacks": "10%", "same_step_overhead": "5%"}, {"snapshots+migration"}),
         ({"example": "hourly"}, {MIX, "migration"}),
         ({"mtbf": "1s", "work": "1m", "migration_share": "0%"}, set()),
     ],
 )
 def test_who_loses_least(ask: Ask, values: dict[str, str], best: set[str]) -> None:
-    assert set(ask(**values)["least"]) == best
+    assert set(ask(**{"same_step_rollbacks": "100%"} | values)["least"]) == best
 
 
 def test_the_seed_decides(ask: Ask) -> None:
