@@ -40,6 +40,8 @@ def assemble(arch: str, site: Path, root: Path, host: Path) -> None:
         shutil.copytree(SOURCE / name, root / name)
     check = "benchmarks/gpu_check"
     shutil.copytree(SOURCE / check, root / check, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("tests/same_step/trial.py", "tests/same_step/training.py"):  # the check runs them
+        write(root / name, (SOURCE / name).read_bytes(), 0o644)
     write(root / "scripts/gpu_check", (SOURCE / "scripts/gpu_check").read_bytes(), 0o755)
     for name in ("README.md", "CHANGELOG.md", "LICENSE"):
         shutil.copy(SOURCE / name, root)

@@ -3,6 +3,7 @@
     gpu_job.py --mib N [--nccl LIBRARY] [--spread]    prints `RANK STEP right` after each step, or fails
     gpu_job.py --mib N --workers N                    the same with forked workers that read pinned memory
     gpu_job.py --mib N --nccl LIBRARY --spread --rate sums of N MiB; rank 0 also prints how fast they are
+    gpu_job.py --mib N --nccl LIBRARY --lose-peer     first rank 1 leaves a sum, and rank 0 awaits the error
     gpu_job.py --mib N --copies                       prints the GB/s of plain copies, as JSON
 
 Signatures and constants are those of cuda.h and nccl.h.
@@ -30,6 +31,7 @@ NAP_SECONDS = 0.02
 NUMBERS = 1 << 14
 TIMED_SUMS = 4
 NCCL_INT64, NCCL_SUM = 4, 0
+NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6
 RANK, WORLD = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
@@ -120,6 +122,24 @@ class Communicator:
         at = self._numbers
         call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, None)
 
+    def lose_peer(self) -> None:
+        """Rank 1 closes its connections by an abort: if it died, the launcher would end rank 0 too."""
+        self.add_up(1)
+        if RANK:
+            time.sleep(0.5)  # rank 0 may still be receiving the first sum
+        else:
+            begun, at, one = time.monotonic(), self._numbers, c_size_t(1)
+            error = c_int(self._nccl.ncclAllReduce(at, at, one, NCCL_INT64, NCCL_SUM, self._handle, None))
+            while not error.value:
+                time.sleep(NAP_SECONDS)
+                call(self._nccl, "ncclCommGetAsyncError", self._handle, byref(error))
+            seconds = time.monotonic() - begun
+            told = f"error {error.value} came after {seconds:.1f} s"
+            expect(error.value in (NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR), told)
+            expect(seconds >= int(os.environ["CWSNAP_SAME_STEP_WAIT_S"]), f"{told}, which is too early")
+            print(told, flush=True)
+        call(self._nccl, "ncclCommAbort", self._handle)
+
     def seconds(self, count: int) -> float:
         """Of one sum of so many numbers. A short one before lets the ranks begin together."""
         self._sum(1)
@@ -198,6 +218,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--copies", action="store_true")
     parser.add_argument("--rate", action="store_true")
+    parser.add_argument("--lose-peer", action="store_true")
     options = parser.parse_args()
     if not options.spread:
         # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
@@ -210,6 +231,9 @@ def main() -> None:
         print(json.dumps(copies(gpu, options.mib << 20)))
     elif options.rate:
         rates(gpu, options.mib << 20, options.nccl)
+    elif options.lose_peer:
+        Communicator(gpu, options.nccl).lose_peer()
+        train(gpu, options.mib << 20, None, 0)
     else:
         peers = Communicator(gpu, options.nccl) if options.nccl else None
         train(gpu, options.mib << 20, peers, options.workers)

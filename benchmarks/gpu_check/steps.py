@@ -18,6 +18,7 @@ from pathlib import Path
 from statistics import median
 
 import parts
+import replay
 from trainings import Training, Trainings
 from verdicts import Facts, StepFailedError, Verdicts
 
@@ -29,7 +30,7 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import native_dir, program
 
-GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes", "migrate", "bandwidth")
+GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "same-step", "nodes", "migrate", "bandwidth")
 _HERE = Path(__file__).resolve().parent
 _JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
@@ -46,6 +47,8 @@ files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.
 print(next(filter(os.path.exists, files), ""))"""
 _SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
 _TORCH = "import sys, torch; print(sys.executable if torch.cuda.is_available() else '')"
+_ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
+_RESCUE_SECONDS = 2
 _NO_NCCL = "no NCCL was found: pass --nccl or --python"
 
 
@@ -85,6 +88,7 @@ class Check:
             self._workers,
             self._torch,
             self._all_gpus,
+            self._same_step,
             self._nodes,
             self._migrate,
             self._bandwidth,
@@ -168,6 +172,24 @@ class Check:
     def _all_gpus(self) -> None:
         training = self._spread("gpus", [])
         self._ladder("NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs")
+
+    def _same_step(self) -> None:
+        command = self._job("--nccl", self._library, "--lose-peer")
+        training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
+        self._do("same step: NCCL's error is held, then told", partial(self._held, training), self._no_nccl)
+        python, _, gpus = _printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
+        lacks = "" if python else f"{self._options.python} has no torch: pass --python"
+        self._do("same step: replay on CPUs", partial(replay.run, python, "cpu", self._jobs.evidence), lacks)
+        lacks = lacks or ("" if int(gpus) > 1 else "needs a torch that sees two GPUs")
+        self._do("same step: replay on GPUs", partial(replay.run, python, "cuda", self._jobs.evidence), lacks)
+
+    def _held(self, training: Training, facts: Facts) -> None:
+        self._jobs.use(training)
+        log = self._jobs.output()
+        self._jobs.stop()
+        facts["result"] = re.findall(r"error \d+ came after .*", log)[0]
+        if (notices := log.count("can be rescued")) != 1:
+            raise StepFailedError(f"{notices} ranks said that they wait, and only the survivor should")
 
     def _nodes(self) -> None:
         training = self._spread("nodes", self._options.nodes)

@@ -123,6 +123,24 @@ def test_custom_storage(one_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     assert steps["custom storage: both pauses"]["facts"]["pause_ratio"] > 0
 
 
+def test_same_step() -> None:
+    Path("torch.py").unlink()  # the real one, on CPUs
+    steps = check("--only=same-step", "--python", sys.executable)
+    assert not judged(steps, "FAILED")
+    assert judged(steps, "skipped").keys() == {"same step: replay on GPUs"}
+    assert steps["same step: NCCL's error is held, then told"]["facts"]["result"].startswith("error 6 ")
+    assert min(steps["same step: replay on CPUs"]["facts"]["skipped_steps"]) > 5
+
+
+@real_nccl.needed
+@pytest.mark.slow
+def test_the_real_nccls_error_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"LD_LIBRARY_PATH": real_nccl.libraries()[0].parent, **real_nccl.VARIABLES}.items():
+        monkeypatch.setenv(name, str(value))
+    step = check("--only=same-step", "--limit=40")["same step: NCCL's error is held, then told"]
+    assert step["verdict"] == "ok", step["why"]
+
+
 def test_forked_workers() -> None:
     steps = check("--only=workers")
     assert judged(steps, "ok").keys() == steps.keys()
