@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-import os
 import pickle
+import zlib
+from array import array
+from collections import deque
+from collections.abc import Sequence
+from itertools import chain, repeat
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from . import marks
-from .plan import JournalSummary
+from .plan import JournalSummary, neighbours
 
 MOST_BYTES = 256 << 20
-_COMPARED_STEPS = 64
+_REPORTED_STEPS = 2
+"""A journal is at most one step ahead of a plan's target."""
+_FIRST_MESSAGE_BYTES = 1 << 20
+_PRIME = (1 << 53) - 111
+"""Fingerprints stay below this, so that every reader of JSON keeps them exact."""
 
 
 class StepRecord(NamedTuple):
@@ -21,65 +30,104 @@ class StepRecord(NamedTuple):
 
     stops: list[tuple[int, str]]
     """Steps that can't be skipped, and why: this one, or an earlier one whose result the script keeps."""
-    fingerprints: list[int]
-    """Empty if the step was interrupted before its gate."""
+    fingerprints: Sequence[int]
+    """The gate folds the earlier steps' into them. Empty if the step was interrupted before its gate."""
     notes: bytes
     buffers: list[bytes]
 
     @property
     def size(self) -> int:
-        return len(self.notes) + sum(map(len, self.buffers)) + 32 * len(self.fingerprints)
+        return len(self.notes) + sum(map(len, self.buffers)) + 8 * len(self.fingerprints)
 
 
 class StepJournal:
-    """The newest records of one rank, up to `MOST_BYTES`."""
+    """One rank's records since the last snapshot, up to `MOST_BYTES`. Only the main thread changes them."""
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.records: dict[int, StepRecord] = {}
-        self._bytes = 0
+        self.needed_from = 0
+        """Records of earlier steps are dropped when the next one is added."""
+        self.stops: deque[tuple[int, str]] = deque(maxlen=_REPORTED_STEPS + 1)
+        self.bytes = 0
 
     def add(self, step: int, record: StepRecord) -> None:
         self.records[step] = record
-        self._bytes += record.size
-        while self._bytes > MOST_BYTES and len(self.records) > 1:
-            self._bytes -= self.records.pop(next(iter(self.records))).size
+        self.bytes += record.size
+        self.stops.extend(stop for stop in sorted(record.stops) if not self.stops or stop > self.stops[-1])
+        while len(self.records) > _REPORTED_STEPS:
+            oldest = next(iter(self.records))
+            if self.bytes <= MOST_BYTES and oldest >= self.needed_from:
+                break
+            self.bytes -= self.records.pop(oldest).size
 
     def summary(self) -> JournalSummary:
-        records = sorted(dict(self.records).items())
-        stops = [stop for _, record in records for stop in record.stops]
-        stops += [(step - 1, "the journal does not reach back to it") for step, _ in records[:1]]
-        prints = [(step, record.fingerprints) for step, record in records[-_COMPARED_STEPS:]]
+        records = sorted(self.records.copy().items())
+        stops = [*self.stops, *((step - 1, "the journal begins after it") for step, _ in records[:1])]
+        prints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
         return {"rank": self.rank, "stops": stops, "fingerprints": prints}
 
 
 class StepGate:
     """Invariant: no rank changes its weights for a step before every rank's record of it is on a second node.
 
-    Each rank sends its record to the rank in the same place on the next node. All ranks must create this
-    together.
+    Each rank sends its record to a rank on the next node. All ranks must create this together.
     """
 
     def __init__(self) -> None:
-        rank, world = dist.get_rank(), dist.get_world_size()
-        per_node = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) % world or 1
-        self._next, self._previous = (rank + per_node) % world, (rank - per_node) % world
+        rank, self.world = dist.get_rank(), dist.get_world_size()
         self._group = dist.new_group(backend="gloo")
+        nodes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(self.world)]
+        dist.all_gather(nodes, _integers(_node_number()), self._group)
+        self._next, self._previous = neighbours([int(one) for one in nodes], rank)
         self.own, self.mirrored = StepJournal(rank), StepJournal(self._previous)
+        self._inbox = torch.empty(_FIRST_MESSAGE_BYTES, dtype=torch.uint8, device="cpu")
 
     def pass_through(self, step: int, record: StepRecord, plan: int) -> int:
         """Mirror the record and wait for all ranks. Return the number `plan` if all have passed it, or 0."""
-        self.own.add(step, record)
-        data = torch.frombuffer(bytearray(pickle.dumps(record)), dtype=torch.uint8)
-        size = self._exchange(torch.tensor([len(data)]), torch.tensor([0]))
-        received = self._exchange(data, torch.empty(int(size), dtype=torch.uint8))
-        self.mirrored.add(step, pickle.loads(marks.bytes_of(received)))  # noqa: S301 - from this job
-        votes = torch.tensor([plan, -plan])
+        earlier = self.own.records[step - 1].fingerprints if step - 1 in self.own.records else ()
+        pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
+        record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
+        self.mirror({step: record})
+        votes = _integers(plan, -plan)
         dist.all_reduce(votes, dist.ReduceOp.MIN, group=self._group)
-        return plan if int(votes.sum()) == 0 else 0
+        return plan if sum(votes.tolist()) == 0 else 0
 
-    def _exchange(self, outgoing: torch.Tensor, incoming: torch.Tensor) -> torch.Tensor:
-        receiving = dist.irecv(incoming, self._previous, self._group)
-        dist.send(outgoing, self._next, self._group)
-        receiving.wait()
-        return incoming
+    def mirror(self, records: dict[int, StepRecord]) -> None:
+        """Add records to the journal and to its copy. All ranks must call this together."""
+        for step, record in records.items():
+            self.own.add(step, record)
+        for step, record in pickle.loads(self._exchange(pickle.dumps(records))).items():  # noqa: S301
+            self.mirrored.add(step, record)
+
+    def _exchange(self, data: bytes) -> bytes:
+        """Send bytes to the next node, and return those from the previous one.
+
+        Most records fit the first message, which begins with their length: gloo fills a part of a buffer.
+        """
+        outgoing = torch.frombuffer(bytearray(len(data).to_bytes(8, "little") + data), dtype=torch.uint8)
+        parts = outgoing[:_FIRST_MESSAGE_BYTES], outgoing[_FIRST_MESSAGE_BYTES:]
+        sending = [
+            dist.isend(part, self._next, self._group, tag) for tag, part in enumerate(parts) if len(part)
+        ]
+        dist.recv(self._inbox, self._previous, self._group, 0)
+        first = marks.bytes_of(self._inbox)
+        end = 8 + int.from_bytes(first[:8], "little")
+        received = bytes(first[8:end])
+        if end > len(first):
+            rest = torch.empty(end - len(first), dtype=torch.uint8, device="cpu")
+            dist.recv(rest, self._previous, self._group, 1)
+            received += marks.bytes_of(rest)
+        for one in sending:
+            one.wait()
+        return received
+
+
+def _integers(*values: int) -> torch.Tensor:
+    return torch.tensor(values, dtype=torch.int64, device="cpu")
+
+
+def _node_number() -> int:
+    """Return a number that the ranks of one node share. Network namespaces count as nodes."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    return zlib.crc32(f"{boot}{Path('/proc/self/ns/net').stat().st_ino}".encode())

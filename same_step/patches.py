@@ -13,6 +13,7 @@ import torch
 
 from . import marks
 from .hook import RankHook
+from .waiting import await_if_peer_lost
 
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__")
 """The methods of a tensor that hand out its values without an operator."""
@@ -34,6 +35,9 @@ class _Patches:
         self.in_region = True
         try:
             yield
+        except RuntimeError as error:
+            await_if_peer_lost(error)
+            raise
         finally:
             self.in_region, self.journals = False, self.hook.gate is not None
             if self.journals:

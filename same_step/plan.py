@@ -5,9 +5,8 @@ It reads only plain values, never a job's pickles, so that root may run it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from itertools import chain
 from typing import TypedDict
 
 UNWATCHED_STEPS = 4
@@ -19,18 +18,20 @@ class JournalSummary(TypedDict):
 
     rank: int
     stops: list[tuple[int, str]]
-    """The steps that can't be skipped, with the reasons."""
+    """The newest steps that can't be skipped, with the reasons."""
     fingerprints: list[tuple[int, list[int]]]
-    """For the newest steps, that of each parameter."""
+    """For the newest steps, that of each parameter. Each covers all steps before it too."""
 
 
 class RescueReport(TypedDict):
     """A survivor's answer to `rescue`."""
 
+    world: int
     step: int
+    at_gate: bool
+    """It has all gradients of the next step, and so can finish it alone."""
     unusable: str
     """Why its tensors are not those after `step`; empty if they are."""
-    offsets: list[int]
     own: JournalSummary
     mirrored: JournalSummary
 
@@ -39,54 +40,80 @@ class RollbackNeededError(Exception):
     """The job can't go on at the same step. The message says why."""
 
 
-@dataclass(frozen=True)
-class ReplayPlan:
-    """All ranks compute up to `start`, skip the steps up to `target`, and get the state after that step."""
+class ReplayPlan(TypedDict):
+    """All ranks compute up to `start`, skip the steps up to `target`, and get the state after that step.
+
+    Ranks whose fingerprints are all equal form a group, which is known by its lowest rank. Any donor of a
+    group can write the group's file of tensors.
+    """
 
     start: int
+    why_start: str
     target: int
-    sources: dict[int, list[tuple[int, int]]]
-    """For each rank and parameter, the donor and the offset in its file."""
+    groups: list[int]
+    """The group of each rank."""
+    donors: list[int]
+    sources: dict[str, list[int]]
+    """For each group without a donor, the group that supplies each parameter."""
 
 
-def make_plan(reports: Sequence[RescueReport], world: int) -> ReplayPlan:
-    """Plan the replay. A donor of a parameter is a survivor whose fingerprints of it equal the rank's own.
+def make_plan(reports: Sequence[RescueReport]) -> ReplayPlan:
+    """Plan the replay from at least one report.
 
     :raises RollbackNeededError: a journal or a replica is lacking, or the last step can't be skipped.
     """
     survivors = {report["own"]["rank"]: report for report in reports}
     journals = {report["mirrored"]["rank"]: report["mirrored"] for report in reports}
     journals.update((rank, report["own"]) for rank, report in survivors.items())
-    if missing := sorted(set(range(world)) - set(journals)):
-        raise RollbackNeededError(f"the journal of rank {missing[0]} has died with its copy")
-    target = max(report["step"] for report in reports)
+    world, target = reports[0]["world"], max(report["step"] for report in reports)
+    if (missing := next((rank for rank in range(world) if rank not in journals), None)) is not None:
+        raise RollbackNeededError(f"the journal of rank {missing} has died with its copy")
     stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
     start, why = max([(UNWATCHED_STEPS, "it is one of the job's first steps"), *stops])
     if start >= target:
         raise RollbackNeededError(f"step {target} can't be skipped: {why}")
-    newest = {rank: report for rank, report in survivors.items() if report["step"] == target}
-    if not (donors := {rank: report for rank, report in newest.items() if not report["unusable"]}):
-        raise RollbackNeededError(f"rank {min(newest)}: {newest[min(newest)]['unusable']}")
-    prints = {rank: dict(journal["fingerprints"]) for rank, journal in journals.items()}
-    return ReplayPlan(start, target, {rank: _sources(rank, target, prints, donors) for rank in range(world)})
+    # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
+    newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
+    if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):
+        raise RollbackNeededError(f"rank {newest[0]}: {survivors[newest[0]]['unusable']}")
+    by_prints: dict[tuple[int, ...], int] = {}
+    groups = [by_prints.setdefault(_fingerprints(journals[rank], target), rank) for rank in range(world)]
+    sources = _sources({group: prints for prints, group in by_prints.items()}, {groups[d] for d in donors})
+    return ReplayPlan(
+        start=start, why_start=why, target=target, groups=groups, donors=donors, sources=sources
+    )
 
 
-def _sources(
-    rank: int, target: int, prints: Mapping[int, Mapping[int, list[int]]], donors: Mapping[int, RescueReport]
-) -> list[tuple[int, int]]:
-    own, found = prints[rank], []
-    if target not in own:
-        raise RollbackNeededError(f"the journal of rank {rank} lacks step {target}")
-    itself = [rank] if rank in donors else []
-    for position in range(len(own[target])):
-        at = slice(position, position + 1)
-        for donor in chain(itself, donors):
-            theirs = prints[donor]
-            if all(
-                own[step][at] == theirs[step][at] for step in own.keys() & theirs.keys() if step <= target
-            ):
-                found.append((donor, donors[donor]["offsets"][position]))
-                break
-        else:
-            raise RollbackNeededError(f"no survivor has a replica of parameter {position} of rank {rank}")
-    return found
+def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
+    if (found := dict(journal["fingerprints"]).get(step)) is None:
+        raise RollbackNeededError(f"the journal of rank {journal['rank']} lacks step {step}")
+    return tuple(found)
+
+
+def _sources(prints: Mapping[int, tuple[int, ...]], with_donor: set[int]) -> dict[str, list[int]]:
+    supply = {
+        entry: group for group in sorted(with_donor, reverse=True) for entry in enumerate(prints[group])
+    }
+    sources = {}
+    for group in sorted(prints.keys() - with_donor):
+        if lacking := [at for at, value in enumerate(prints[group]) if (at, value) not in supply]:
+            raise RollbackNeededError(f"no survivor has a replica of parameter {lacking[0]} of rank {group}")
+        sources[str(group)] = [supply[entry] for entry in enumerate(prints[group])]
+    return sources
+
+
+def needed_groups(plan: ReplayPlan, rank: int) -> list[int]:
+    """Return the groups whose tensors a rank installs."""
+    group = plan["groups"][rank]
+    return sorted(set(plan["sources"].get(str(group), [group])))
+
+
+def neighbours(nodes: Sequence[int], rank: int) -> tuple[int, int]:
+    """Return the rank that mirrors `rank`, and the one that `rank` mirrors, given the node of each rank.
+
+    Both are on other nodes, unless one node has more than half of the ranks.
+    """
+    first = {node: at for at, node in reversed(list(enumerate(nodes)))}
+    order = sorted(range(len(nodes)), key=lambda one: first[nodes[one]])
+    distance, place = max(Counter(nodes).values()) % len(nodes) or 1, order.index(rank)
+    return order[(place + distance) % len(nodes)], order[place - distance]

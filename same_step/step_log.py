@@ -6,9 +6,10 @@ import os
 import pickle
 import sys
 import traceback
-from typing import Any, NoReturn
+from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
+from .waiting import await_recovery
 
 REFUSED = 86
 """The exit status of a rank that refuses a replay."""
@@ -32,6 +33,7 @@ class StepLog:
         """Why the weights are no longer those that the last optimizer step has left."""
         self.skipping = False
         self.first_run: dict[int, StepRecord] = {}
+        self.on_refusal: Callable[[str], None] | None = None
         self._expected: list[tuple[Any, Any]] = []
 
     def next_step(self) -> None:
@@ -40,8 +42,12 @@ class StepLog:
         self._expected = pickle.loads(record.notes) if record else []  # noqa: S301 - from this job
 
     def refuse(self, why: str) -> NoReturn:
-        """End the rank at once. An exception could be caught, and the script go on with wrong values."""
-        os.write(2, f"cw-snapshot: step {self.step} can't be replayed: {why}{_users_line()}\n".encode())
+        """Stop the rank for good. An exception could be caught, and the script go on with wrong values."""
+        why = f"step {self.step} can't be replayed: {why}{_users_line()}"
+        os.write(2, f"cw-snapshot: {why}\n".encode(errors="replace"))
+        if self.on_refusal:
+            self.on_refusal(why)
+        await_recovery("the job must roll back")
         os._exit(REFUSED)
 
     def cannot_skip(self, why: str) -> None:

@@ -2,40 +2,62 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
+from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups, neighbours
 
 
-def report(rank, mirrored, *, step=20, stops=(), unusable="", shard=lambda rank: 0):
+def report(rank, mirrored, world, *, step=20, at_gate=False, stops=(), unusable="", shards=lambda rank: [0]):
     def journal(of):
-        return {"rank": of, "stops": list(stops), "fingerprints": [(n, [n + shard(of)]) for n in (19, 20)]}
+        prints = [(n, [n + shard for shard in shards(of)]) for n in (19, 20)]
+        return {"rank": of, "stops": list(stops), "fingerprints": prints}
 
-    state = {"step": step, "unusable": unusable, "offsets": [100 + rank]}
+    state = {"world": world, "step": step, "at_gate": at_gate, "unusable": unusable}
     return {**state, "own": journal(rank), "mirrored": journal(mirrored)}
 
 
 def test_each_shard_comes_from_its_replica():
-    plan = make_plan([report(rank, rank + 2, shard=lambda of: of % 2) for rank in (0, 1)], 4)
-    assert plan.sources == {0: [(0, 100)], 1: [(1, 101)], 2: [(0, 100)], 3: [(1, 101)]}
+    plan = make_plan([report(rank, rank + 2, 4, shards=lambda of: [of % 2]) for rank in (0, 1)])
+    assert [needed_groups(plan, rank) for rank in range(4)] == [[0], [1], [0], [1]]
 
 
-def test_a_survivor_that_is_still_at_the_gate_is_no_donor():
-    plan = make_plan([report(0, 2, step=19), report(1, 0, stops=[(12, "it saves"), (21, "too late")])], 3)
-    assert (plan.start, plan.target) == (12, 20)
-    assert list(plan.sources.values()) == [[(1, 101)]] * 3
+def test_a_rank_without_a_whole_replica_gets_each_parameter_from_another_donor():
+    shards = [[0, 0], [1, 1], [0, 1]].__getitem__
+    plan = make_plan([report(0, 2, 3, shards=shards), report(1, 0, 3, shards=shards)])
+    assert plan["sources"] == {"2": [0, 1]}
+
+
+@pytest.mark.parametrize(("at_gate", "donors"), [(False, [1]), (True, [0, 1])])
+def test_a_survivor_that_is_a_step_behind_is_a_donor_if_it_can_finish_it(at_gate, donors):
+    behind = report(0, 2, 3, step=19, at_gate=at_gate)
+    plan = make_plan([behind, report(1, 0, 3, stops=[(12, "it saves"), (21, "too late")])])
+    assert (plan["start"], plan["target"], plan["donors"]) == (12, 20, donors)
 
 
 @pytest.mark.parametrize(
-    ("survivor", "world", "reason"),
+    ("survivor", "reason"),
     [
-        (report(0, 2), 3, "the journal of rank 1 has died"),
-        (report(0, 1, shard=lambda of: of), 2, "no survivor has a replica of parameter 0 of rank 1"),
-        (report(0, 1, stops=[(20, "it saves")]), 2, "step 20 can't be skipped: it saves"),
-        (report(0, 1, unusable="it hangs"), 2, "rank 0: it hangs"),
-        (report(0, 1, step=3), 2, "first steps"),
+        (report(0, 2, 3), "the journal of rank 1 has died"),
+        (report(0, 1, 2, shards=lambda of: [of]), "no survivor has a replica of parameter 0 of rank 1"),
+        (report(0, 1, 2, stops=[(20, "it saves")]), "step 20 can't be skipped: it saves"),
+        (report(0, 1, 2, unusable="it hangs"), "rank 0: it hangs"),
+        (report(0, 1, 2, step=3), "first steps"),
     ],
 )
-def test_reasons_for_a_rollback(survivor, world, reason):
+def test_reasons_for_a_rollback(survivor, reason):
     with pytest.raises(RollbackNeededError, match=reason):
-        make_plan([survivor], world)
+        make_plan([survivor])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_journal_is_mirrored_on_another_node_however_ranks_are_placed(seed):
+    draw = random.Random(seed)  # noqa: S311
+    sizes = [draw.randint(1, 8) for _ in range(draw.randint(1, 5))]
+    nodes = [node for node, size in enumerate([*sizes, max(sizes)]) for _ in range(size)]
+    draw.shuffle(nodes)
+    for rank, node in enumerate(nodes):
+        mirror, _ = neighbours(nodes, rank)
+        assert nodes[mirror] != node
+        assert neighbours(nodes, mirror)[1] == rank

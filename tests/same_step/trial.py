@@ -18,8 +18,9 @@ import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from cw_snapshot.same_step import patches
-from cw_snapshot.same_step.hook import RankReplay
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
+from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
+from cw_snapshot.same_step.replay import RankReplay
+from cw_snapshot.same_step.rescue import RankRescue
 
 FOLDER, MOMENT, HABITS = Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
 SCRIPT, FATAL_STEP, RANK_SECONDS = Path(__file__).with_name("training.py"), 16, 120
@@ -74,18 +75,22 @@ def die_or_survive(rank, out):
             (out / "1").open("wb") as copy,
             (out / "state").open("wb") as state,
         ):
-            (out / "report").write_text(json.dumps(hook.rescue(own, copy, state)))
+            rescue = RankRescue(hook)
+            report = rescue.write_journals(own, copy)
+            (out / "report").write_text(json.dumps(report))
+            if not report["unusable"]:
+                rescue.write_tensors(report["step"], state)
 
 
 def replay(rank, out):
     hook, state, computed = patches.install(), (FOLDER / "death/state").open("rb"), set()
     journal = (FOLDER / "death" / str(rank)).open("rb")
-    hook.replay = RankReplay(
-        1, plan.start, plan.target, journal, [(state, at) for _, at in plan.sources[rank]]
-    )
+    sources, steps = plan["sources"].get(str(plan["groups"][rank]), []), (plan["start"], plan["target"])
+    tensors, progress = dict.fromkeys(needed_groups(plan, rank), state), (out / f"progress.{rank}").open("wb")
+    hook.replay = replay = RankReplay(1, steps, sources, journal, tensors, progress)
     register_optimizer_step_pre_hook(lambda *_: computed.add(hook.log.step))
     train(out)
-    assert hook.replay is None, "the replay was never proven"
+    assert replay.phase == "proven"
     (out / f"skipped.{rank}").write_text(json.dumps(sorted(set(range(1, 25)) - computed)))
 
 
@@ -96,13 +101,13 @@ def read(name, file):
 torch.set_num_threads(1)
 assert run_ranks("death", die_or_survive) == [0, -signal.SIGKILL]
 try:
-    plan = make_plan([json.loads((FOLDER / "death/report").read_text())], 2)
+    plan = make_plan([json.loads((FOLDER / "death/report").read_text())])
 except RollbackNeededError as reason:
     print(json.dumps({"rollback": str(reason)}))
     sys.exit()
 if "flipped-bit" in HABITS:
     data = bytearray((FOLDER / "death/state").read_bytes())
-    data[-1] ^= 1
+    data[len(data) // 2] ^= 1
     (FOLDER / "death/state").write_bytes(data)
 outcome = {"statuses": run_ranks("replay", replay)}
 if outcome["statuses"] == [0, 0]:

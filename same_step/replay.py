@@ -1,0 +1,105 @@
+"""A restored rank's way through a plan: it skips steps, installs the rescued state, and proves the result."""
+
+from __future__ import annotations
+
+import gc
+import json
+import pickle
+from collections.abc import Mapping, Sequence
+from typing import IO, TYPE_CHECKING
+
+from . import marks
+from .rescue import read_offsets
+
+if TYPE_CHECKING:
+    from .hook import RankHook
+
+_PROOF_STEPS = 2
+
+
+class RankReplay:
+    """One rank's part of a plan.
+
+    Its phases are `waiting`, `skipping` and `proving`. It ends as `proven`, as `refused`, or as `computed` if
+    the rank has reached the target before it could skip a step.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        steps: tuple[int, int],
+        sources: Sequence[int],
+        journal: IO[bytes],
+        tensors: Mapping[int, IO[bytes]],
+        progress: IO[bytes],
+    ) -> None:
+        """
+        :param number: positive, and the same for all ranks.
+        :param steps: the plan's start and target.
+        :param sources: the group that supplies each parameter; empty if one group supplies all.
+        :param tensors: the file of each such group.
+        :param progress: gets a line of JSON for each phase, which outlives the rank.
+        """
+        self.number, (self._start, self._target), self._sources = number, steps, sources
+        self._journal, self._tensors, self._progress = journal, tensors, progress
+        self._first_skipped = 0
+        self.enter("waiting")
+
+    def enter(self, phase: str, why: str = "") -> None:
+        self.phase = phase
+        line = {"phase": phase, "why": why, "first_skipped": self._first_skipped}
+        self._progress.write(json.dumps(line).encode() + b"\n")
+        self._progress.flush()
+
+    def advance(self, hook: RankHook) -> None:
+        """Go on at the end of a step. Outside of skipped steps, all ranks must have this plan."""
+        log = hook.log
+        if self.phase == "skipping":
+            if log.step == self._target:
+                self._install(hook)
+        elif self.phase == "proving":
+            if log.step >= self._target + _PROOF_STEPS:
+                gc.collect()
+                if any(one.cw_level == marks.HOLLOW for one in marks.hollow_storages):
+                    log.refuse("the script keeps a tensor that was not computed")
+                self._end(hook, "proven")
+        elif log.step >= self._target:
+            self._end(hook, "computed")
+        elif log.step >= self._start:
+            self._skip(hook)
+
+    def _skip(self, hook: RankHook) -> None:
+        log = hook.log
+        log.on_refusal = lambda why: self.enter("refused", why)
+        try:
+            self._journal.seek(0)
+            log.first_run = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
+        except Exception as error:  # a damaged pickle raises almost anything
+            log.refuse(f"the journal is damaged: {error}")
+        log.skipping, self._first_skipped = True, log.step + 1
+        self.enter("skipping")
+
+    def _install(self, hook: RankHook) -> None:
+        log, state = hook.log, hook.state
+        try:
+            offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
+            groups = self._sources or [group for group, found in offsets.items() for _ in found]
+            state.load([(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)])
+        except Exception as error:
+            log.refuse(f"the rescued tensors can't be installed: {error}")
+        for buffer, data in zip(state.buffers(), log.first_run[log.step].buffers):
+            marks.overwrite(buffer, data)
+        state.taint()
+        hook.regions.hollow_gradients.clear()
+        assert hook.gate is not None
+        # So a second death before the next snapshot skips these steps again.
+        hook.gate.mirror({step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)})
+        log.skipping = False
+        self.enter("proving")
+
+    def _end(self, hook: RankHook, phase: str) -> None:
+        for file in (self._journal, *self._tensors.values()):
+            file.close()
+        self.enter(phase)
+        self._progress.close()  # before a take is allowed, which would have to restore these files
+        hook.log.first_run, hook.log.on_refusal, hook.replay = {}, None, None

@@ -1,0 +1,78 @@
+"""Gets a survivor's journals and tensors out of it, from another thread than the one that trains."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+from typing import IO, TYPE_CHECKING
+
+from .journal import StepRecord
+from .plan import RescueReport
+
+if TYPE_CHECKING:
+    from .hook import RankHook
+
+_UPDATE_SECONDS = 30
+
+
+class RankRescue:
+    """Invariant: once `write_journals` has begun, the script never changes the rank's weights again.
+
+    Both methods can be called again, as a recovery can be.
+    """
+
+    def __init__(self, hook: RankHook) -> None:
+        self._hook = hook
+        self.stopped = False
+        self._finished = 0
+        """1 if we have finished the step that the rank was in."""
+
+    def write_journals(self, own: IO[bytes], mirrored: IO[bytes]) -> RescueReport:
+        """Stop the rank, which must have a gate, and write its journal and the one that it mirrors."""
+        hook, log, gate = self._hook, self._hook.log, self._hook.gate
+        assert gate is not None
+        if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
+            unusable = "its last replay is not proven"
+        else:
+            self.stopped = self.stopped or hook.update.acquire(timeout=_UPDATE_SECONDS)
+            unusable = hook.ban or log.unusable if self.stopped else "it hangs in the optimizer's step"
+        # Before the journals: the main thread may still add a step's record, and then reach the gate.
+        at_gate = hook.pending_update is not None
+        report = RescueReport(
+            world=gate.world,
+            step=log.step - 1 + self._finished,
+            at_gate=at_gate,
+            unusable=unusable,
+            own=gate.own.summary(),
+            mirrored=gate.mirrored.summary(),
+        )
+        interrupted = StepRecord([], [], pickle.dumps(list(log.notes)), [])
+        pickle.dump({log.step: interrupted, **gate.own.records}, own)
+        pickle.dump(gate.mirrored.records.copy(), mirrored)
+        return report
+
+    def write_tensors(self, step: int, file: IO[bytes]) -> None:
+        """Write the weights and optimizer states after `step`, and then the offset of each parameter.
+
+        :raises ValueError: the rank does not have that state.
+        """
+        hook = self._hook
+        if self.stopped and hook.pending_update and hook.log.step == step:
+            update, hook.pending_update = hook.pending_update, None
+            update()
+            self._finished = 1
+        if not self.stopped or hook.log.step - 1 + self._finished != step or hook.log.unusable:
+            raise ValueError(hook.log.unusable or f"it does not have the state after step {step}")
+        offsets = json.dumps(hook.state.save(file)).encode()
+        file.write(offsets + len(offsets).to_bytes(8, "little"))
+
+
+def read_offsets(file: IO[bytes]) -> list[int]:
+    """Return where each parameter is in a file of `write_tensors`."""
+    end = file.seek(-8, os.SEEK_END)
+    length = int.from_bytes(file.read(), "little")
+    if length > end:
+        raise ValueError("their file is damaged")
+    file.seek(end - length)
+    return list(json.loads(file.read(length)))
