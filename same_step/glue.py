@@ -2,40 +2,67 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from . import marks, results
+from . import devices, marks, results
+from .late_reads import LateReads
 from .step_log import StepLog
+from .training_state import TrainingState
 
 
 class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     """Journals each operator that reads a tainted tensor, and answers it from the journal in a replay."""
 
-    def __init__(self, log: StepLog) -> None:
-        super().__init__()
-        self._log = log
+    supports_higher_order_operators = True
 
-    def __torch_dispatch__(self, operator: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __init__(self, log: StepLog, state: TrainingState, late: LateReads) -> None:
+        super().__init__()
+        self._log, self._state, self._late = log, state, late
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         log, kwargs = self._log, kwargs or {}
-        worst = max(map(marks.level_of, marks.tensors_in((args, kwargs))), default=marks.CLEAN)
-        if worst == marks.CLEAN:
+        if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
+            return NotImplemented  # a DTensor, or a collective's result, comes back as plain tensors
+        inputs = marks.tensors_in((args, kwargs))
+        self._state.note_leaves(inputs)
+        worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
+        if worst == marks.CLEAN or log.ban:
             return operator(*args, **kwargs)
-        if operator.is_view or torch.Tag.inplace_view in operator.tags:
+        name, kind, _ = _traits(operator)
+        if kind == "view":
             view = operator(*args, **kwargs)
             for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
+                self._late.note(inputs, name)
+                results.taint(copy, log.step)
+                marks.storage_of(copy).cw_of_weights = _of_weights(inputs)
                 marks.mark(copy, marks.HOLLOW if log.skipping else worst)
             return view
-        if "c10d" in operator.namespace or torch.Tag.nondeterministic_seeded in operator.tags:
-            self.note_read(worst, str(operator))
+        written = _written(operator, args, kwargs)
+        if kind == "opaque" or not all(map(marks.is_plain, inputs)):
+            self.note_read(worst, name)
+            if "state" in map(marks.role_of, written):
+                log.unusable = log.stop
             result = operator(*args, **kwargs)
             for tensor in marks.tensors_in(result):
-                marks.mark(tensor, marks.TAINTED)
+                results.taint(tensor, log.step)
             return result
-        return self._journaled(operator, args, kwargs, worst)
+        call = functools.partial(operator, *args, **kwargs)
+        if not (state := [one for one in written if self._is_state(one, inputs, name)]):
+            return self._journaled(name, call, inputs, written)
+        devices.wait_for_streams(state)
+        with self._state.lock:
+            keys = [id(marks.storage_of(one)) for one in state]
+            self._state.writes.update(keys)
+            if self._state.ahead.keys().isdisjoint(keys):
+                result = self._journaled(name, call, inputs, written)
+                self._state.written = devices.mark_streams(state)
+                return result
+            return self._leave_out(name, call, written, bool(operator._schema.returns))
 
     def note_read(self, level: int, reader: str) -> None:
         """Note that values of this level go where a replay can't follow them."""
@@ -44,58 +71,154 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if level == marks.TAINTED:
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
-    def _journaled(self, operator: Any, args: Any, kwargs: Any, worst: int) -> Any:
-        log, name = self._log, str(operator)
-        written = marks.tensors_in(
-            [
-                args[at] if at < len(args) else kwargs.get(argument.name)
-                for at, argument in enumerate(operator._schema.arguments)
-                if argument.alias_info and argument.alias_info.is_write
-            ]
-        )
-        for tensor in written:
-            self._check_write(tensor, name)
-        note = log.expect(name, name)
-        clears = "zero_." in name and all(one.nbytes == marks.storage_of(one).nbytes() for one in written)
-        if log.skipping or (worst == marks.HOLLOW and not clears):
-            if note is None:
-                log.refuse(f"{name} reads a tensor that was not computed")
-            log.notes.append((name, note))
-            return _rebuild(note, written)
-        result = operator(*args, **kwargs)
-        leaves, form = tree_flatten(result)
-        made = list({id(one): one for one in (*written, *marks.tensors_in(leaves))}.values())
-        places = {id(one): at for at, one in enumerate(made)}
-        entries = [results.describe(one, log.step) for one in made]
-        if note and note[0] != entries:
-            log.refuse(f"{name} gives another value than in the first run")
-        slots = [(True, places[id(one)]) if torch.is_tensor(one) else (False, one) for one in leaves]
-        log.notes.append((name, (entries, tree_unflatten([_Slot(*one) for one in slots], form))))
-        return result
-
-    def _check_write(self, tensor: Any, name: str) -> None:
-        role, log = marks.role_of(tensor), self._log
-        if role == "state":
+    def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
+        """Tell whether a tensor that is about to be written is rescued. A moving average becomes so here."""
+        log, storage, role = self._log, marks.storage_of(tensor), marks.role_of(tensor)
+        if not role and getattr(storage, "cw_step", log.step) < log.step - 1:
+            if not _only_weights(inputs):
+                log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
+                return False
+            log.cannot_skip(f"{name} begins a moving average of the weights")
+            self._state.add_average(storage)
+        elif role != "state":
+            return False
+        elif not _only_weights(inputs):  # so a donor's write may differ from this rank's
             log.cannot_skip(f"{name} changes the weights outside the optimizer's step")
             log.unusable = log.stop
-        elif not role and getattr(marks.storage_of(tensor), "cw_step", log.step) < log.step - 1:
-            log.cannot_skip(f"{name} keeps a large running value of the weights or activations")
+        return True
+
+    def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
+        """Pass over a write whose effect the installed tensors already hold."""
+        log, state = self._log, self._state
+        log.expect(name, name)
+        keys = {id(marks.storage_of(one)): one for one in written if marks.role_of(one) == "state"}
+        if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
+            log.refuse(f"{name} writes tensors that were rescued at different points")
+        if others := [at for at, one in enumerate(written) if marks.role_of(one) != "state"]:
+            # One call for all averages: the small ones are not rescued, so it must still write those.
+            if "_foreach_" not in name or len(call.args[0]) != len(written):
+                log.refuse(f"{name} writes tensors that were rescued, and others")
+            args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
+            if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
+                log.refuse(f"{name} reads a tensor that was not computed")
+            call.func(*args, **call.keywords)
+        result = written[0] if returns else None
+        ahead = [one for key, one in keys.items() if state.writes[key] < state.ahead[key]]
+        log.notes.append((name, self._describe(result, written)))
+        for key in keys:
+            if state.writes[key] == state.ahead[key]:
+                del state.ahead[key]
+        for tensor in ahead:
+            marks.mark(tensor, marks.HOLLOW)
+        return result
+
+    def _journaled(self, name: str, call: Any, inputs: list[Any], written: list[Any]) -> Any:
+        log = self._log
+        clears = "zero_." in name and all(one.nbytes == marks.storage_of(one).nbytes() for one in written)
+        if not clears:
+            self._late.note(inputs, name, written)
+        note, of_weights = log.expect(name, name), _of_weights(inputs)
+        hollow = not clears and marks.HOLLOW in map(marks.level_of, inputs)
+        if note is not None and (log.skipping or hollow):
+            if not log.skipping and "state" in map(marks.role_of, written):
+                log.refuse(f"{name} reads a tensor that was not computed")
+            log.notes.append((name, note))
+            with log.guard:
+                result = _rebuild(note, written, log.step)
+        elif hollow:
+            result = self._without_values(name, call, written, of_weights)
+        else:
+            result = call()
+            with log.guard:
+                produced = self._describe(result, written)
+                if note and note[0] != produced[0]:
+                    log.refuse(f"{name} gives another value than in the first run")
+                log.notes.append((name, produced))
+        for tensor in marks.tensors_in([result, written]):
+            storage = marks.storage_of(tensor)
+            storage.cw_of_weights = of_weights
+            if clears:
+                storage.cw_cleared = log.step
+        return result
+
+    def _without_values(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
+        """Run an operator on the way to a write that will be left out. Its results are hollow."""
+        log = self._log
+        if not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
+            log.refuse(f"{name} reads a tensor that was not computed")
+        if not (made := marks.tensors_in([result := call(), written])):
+            log.refuse(f"{name} reads a tensor that was not computed")
+        for tensor in made:
+            marks.mark(tensor, marks.TAINTED)
+        log.notes.append((name, self._describe(result, written)))
+        for tensor in made:
+            marks.mark(tensor, marks.HOLLOW)
+        return result
+
+    def _describe(self, result: Any, written: list[Any]) -> Any:
+        leaves, form = ([result], None) if torch.is_tensor(result) else tree_flatten(result)
+        made = list({id(one): one for one in (*written, *marks.tensors_in(leaves))}.values())
+        if not all(map(marks.is_plain, made)):
+            self._log.cannot_skip("a sparse or quantized tensor is made of weights, gradients or activations")
+            for tensor in made:
+                marks.mark(tensor, marks.TAINTED)
+            return [], None
+        places = {id(one): at for at, one in enumerate(made)}
+        slots = [_Slot(places[id(one)]) if torch.is_tensor(one) else one for one in leaves]
+        entries = [results.describe(one, self._log.step) for one in made]
+        return entries, slots[0] if form is None else tree_unflatten(slots, form)
+
+
+@functools.cache
+def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
+    """Return an operator's name, its kind, and the arguments that it writes."""
+    if not isinstance(operator, torch._ops.OpOverload):
+        return str(operator), "opaque", []
+    arguments = enumerate(operator._schema.arguments)
+    writes = [(at, one.name) for at, one in arguments if one.alias_info and one.alias_info.is_write]
+    if operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in str(operator):
+        return str(operator), "view", writes
+    if operator.namespace == "c10d":  # their schemas don't say that they write their first argument
+        return str(operator), "opaque", [(0, "")]
+    opaque = "c10d" in operator.namespace or torch.Tag.nondeterministic_seeded in operator.tags
+    return str(operator), "opaque" if opaque else "", writes
+
+
+def _written(operator: Any, args: Any, kwargs: Any) -> list[Any]:
+    places = _traits(operator)[2]
+    return marks.tensors_in([args[at] if at < len(args) else kwargs.get(name) for at, name in places])
+
+
+def _of_weights(tensors: list[Any]) -> bool:
+    """Tell whether all tainted ones come from the weights, and not from gradients or activations."""
+    return all(
+        marks.role_of(one) in ("state", "buffer") or getattr(marks.storage_of(one), "cw_of_weights", False)
+        for one in tensors
+        if marks.level_of(one)
+    )
+
+
+def _only_weights(tensors: list[Any]) -> bool:
+    """Tell whether a write of these is the same on all replicas. A large clean one may be the rank's own."""
+    return _of_weights(tensors) and all(
+        marks.level_of(one) or one.numel() <= results.SMALL for one in tensors
+    )
 
 
 class _Slot:
-    """A part of an operator's result: the position of a tensor among the note's entries, or a plain value."""
+    """Stands in an operator's result for the tensor at this position of the note's entries."""
 
-    def __init__(self, is_tensor: bool, value: Any) -> None:
-        self.is_tensor, self.value = is_tensor, value
+    def __init__(self, position: int) -> None:
+        self.position = position
 
 
-def _rebuild(note: Any, written: list[Any]) -> Any:
+def _rebuild(note: Any, written: list[Any], step: int) -> Any:
     entries, (slots, form) = note[0], tree_flatten(note[1])
     made = list({id(one): one for one in written}.values())
     for tensor, entry in zip(made, entries):
-        if entry.data is None:
-            marks.mark(tensor, marks.HOLLOW)
-        else:
+        if entry.data is not None:
             marks.overwrite(tensor, entry.data)
-    made += [results.rebuild(entry, with_graph=False) for entry in entries[len(made) :]]
-    return tree_unflatten([made[slot.value] if slot.is_tensor else slot.value for slot in slots], form)
+        else:
+            vars(marks.storage_of(marks.mark(tensor, marks.HOLLOW))).setdefault("cw_step", step)
+    made += [results.rebuild(entry, step, with_graph=False) for entry in entries[len(made) :]]
+    return tree_unflatten([made[one.position] if isinstance(one, _Slot) else one for one in slots], form)

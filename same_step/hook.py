@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import pickle
-import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Callable
 
-from . import marks, results
+import torch
+
+from . import devices, frameworks, marks, results
 from .glue import JournalingMode
 from .journal import StepGate, StepRecord
+from .late_reads import LateReads
 from .plan import UNWATCHED_STEPS
 from .regions import RegionRunner
 from .replay import RankReplay
 from .step_log import StepLog
 from .training_state import TrainingState
-from .watch import StateWatch, find_state
+from .watch import Found, StateWatch, find_state, users_globals
 
+STEP = "the optimizer's step"
 _SEARCH_EVERY = 256
 """Steps between two searches for the objects to watch."""
+_MOST_LATE_MODELS = 8
+"""The hook keeps each model alive that it has seen."""
+_MOST_NOTES = 200_000
 
 
 class RankHook:
@@ -25,59 +33,149 @@ class RankHook:
 
     def __init__(self) -> None:
         self.log, self.state = StepLog(), TrainingState()
-        self.glue, self.regions = JournalingMode(self.log), RegionRunner(self.log, self.state)
+        late = LateReads(self.log)
+        self.glue = JournalingMode(self.log, self.state, late)
+        self.regions = RegionRunner(self.log, self.state, late)
         self.gate: StepGate | None = None
         self.replay: RankReplay | None = None
         """None again once the replay has ended well."""
-        self.ban = ""
-        """Why no step can be skipped."""
-        self.update = threading.Lock()
-        """Held while the weights change."""
+        self.update = self.state.lock
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
-        self._found: dict[int, tuple[str, Any]] = {}
+        self.compiled: dict[Any, Any] = {}
+        """The compiled functions that the glue has called. The models that they call are not seen."""
+        self._found: Found = {}
+        self._next_search = UNWATCHED_STEPS - 1
+        self._late_models = 0
 
-    def optimizer_step(self, optimizer: Any, call: Callable[[], Any]) -> Any:
-        log, result, voted = self.log, None, 0
-        key = repr([{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups])
-        log.expect(key, "the optimizer's step")
-        log.notes.append((key, True))
+    @property
+    def ban(self) -> str:
+        """Why no step can be skipped. From then on the hook only passes the gate, which other ranks need."""
+        return self.log.ban
+
+    def meet(self, model: Any) -> None:
+        """Count a model's weights and buffers among the rank's state."""
+        log, state = self.log, self.state
+        if id(model) in state.positions:
+            return
+        log.cannot_skip(f"a new {type(model).__name__} is called")
+        self._late_models += log.step > UNWATCHED_STEPS
+        if self._late_models > _MOST_LATE_MODELS:
+            log.forbid("the script makes new models again and again")
+        with log.guard:
+            state.add_model(model)
+            for module in model.modules():
+                frameworks.adapt(module, lambda *call: self.regions.repeated_calls.append(call))
+            if self.gate:
+                state.taint()
+            if known := self.regions.watch.found:
+                found = find_state([(type(model).__name__, model)], state.positions, known)
+                self.regions.watch = StateWatch(state.modules, {**known, **found})
+
+    def check_length(self) -> None:
+        if len(self.log.notes) > _MOST_NOTES:
+            self.log.forbid(f"more than {_MOST_NOTES} calls lie between two steps of an optimizer")
+
+    @contextmanager
+    def stepping(self, optimizer: Any, update: Callable[[], Any]) -> Iterator[None]:
+        """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
+        log, state, voted = self.log, self.state, 0
+        record = self._record(optimizer)
+
+        def finish() -> None:
+            update()
+            state.begin_step()
+
         if not log.skipping:
-            self.regions.require_computed("the optimizer's step", [])
             self.gate = self.gate or StepGate()
-            record, self.pending_update = self._record(), call
+            self.pending_update = finish
             voted = self.gate.pass_through(log.step, record, self.replay.number if self.replay else 0)
         with self.update:
-            self.pending_update = None
-            if log.skipping:
+            self.pending_update, stop = None, ""
+            if log.skipping or log.ban:
                 self._found = {}
+                yield
             else:
-                result = self._update_weights(call)
+                with self._watched(optimizer):
+                    yield
+                with log.guard:
+                    stop = self._after_update()
+            state.begin_step()
             if self.replay and (voted or log.skipping):
                 self.replay.advance(self)
             log.next_step()
-        return result
+            log.stop = "" if log.skipping else stop
+        if log.ban and state.modules:
+            self._let_go()
 
-    def _record(self) -> StepRecord:
+    def _record(self, optimizer: Any) -> StepRecord:
+        log, state = self.log, self.state
+        if not log.ban:
+            with log.guard:
+                groups = [{k: v for k, v in one.items() if k != "params"} for one in optimizer.param_groups]
+                log.expect(key := repr(groups), STEP)
+                log.notes.append((key, True))
+                if log.skipping:
+                    return StepRecord([], [], b"", [])
+                if log.first_run:
+                    gradients = [one.grad for group in optimizer.param_groups for one in group["params"]]
+                    self.regions.require_computed(STEP, marks.tensors_in(gradients))
+                if state.replaced():
+                    log.cannot_skip("the script replaces the `.data` of a parameter")
+                    log.unusable = log.stop
+                stops = [(log.step, log.stop)] if log.stop else []
+                steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
+                if kept := max((step for step in steps if step < log.step - 1), default=0):
+                    stops.append((kept, "the script keeps a large result of it"))
+                devices.wait_for_streams(state.parameters)
+                prints, buffers = state.fingerprints(log.step), state.buffer_values()
+                return StepRecord(stops, prints, pickle.dumps(log.notes), buffers)
+        return StepRecord([(log.step, log.ban)], [], b"", [])
+
+    @contextmanager
+    def _watched(self, optimizer: Any) -> Iterator[None]:
+        """Ban the job if the body changes more than the state: it is too late for this step's record."""
         log = self.log
-        stops = [(log.step, why)] if (why := self.ban or log.stop) else []
-        steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
-        if kept := max((step for step in steps if step < log.step - 1), default=0):
-            stops.append((kept, "the script keeps a large result of it"))
-        buffers = [bytes(marks.bytes_of(one)) for one in self.state.buffers()]
-        return StepRecord(stops, self.state.fingerprints(log.step), pickle.dumps(log.notes), buffers)
+        with log.guard:
+            before = self.regions.watch.read(users_code=not frameworks.is_plain_optimizer(optimizer))
+            generators, log.stop = results.random_states(), ""
+        try:
+            yield
+        except BaseException as error:
+            log.forbid(f"{STEP} has raised {type(error).__name__}")
+            raise
+        if not log.ban:
+            with log.guard:
+                for at, name in self.regions.changes_since(STEP, before):
+                    log.forbid(f"{STEP} changes {type(self.state.modules[at]).__name__}.{name}")
+                if results.changed_random_states(generators):
+                    log.forbid("the optimizer draws random numbers")
+                log.ban = log.ban or log.stop
 
-    def _update_weights(self, call: Callable[[], Any]) -> Any:
-        log, generators = self.log, results.random_states()
-        log.stop = ""
-        result, _ = self.regions.watched("the optimizer's step", call)
-        if log.stop or results.changed_random_states(generators):  # too late for this step's record
-            self.ban = log.stop or "the optimizer draws random numbers"
-        self.state.taint()
-        if log.step % _SEARCH_EVERY in (UNWATCHED_STEPS - 1, UNWATCHED_STEPS):
-            # Only what two searches in a row find is watched: to hold the rest would keep activations alive.
-            earlier, self._found = self._found, find_state(self.state.modules)
-            if earlier:
-                lasting = [one for key, one in self._found.items() if key in earlier]
-                self.regions.watch, self._found = StateWatch(lasting), {}
-        return result
+    def _after_update(self) -> str:
+        """Look for new state. Return why the next step can't be skipped, or ""."""
+        log, state = self.log, self.state
+        stop = "the optimizer has new state" if state.retaint() else ""
+        if log.step >= self._next_search or log.step == 1:
+            log.ban = log.ban or frameworks.why_unsupported(state)
+        if log.step < self._next_search:
+            return stop
+        roots = [(type(one).__name__, one) for one in (*state.modules, *state.optimizers)]
+        roots += [("a compiled function", one) for one in self.compiled.values()]
+        rescued = {id(one.state): ("", None) for one in state.optimizers}
+        earlier, self._found = self._found, find_state(roots + users_globals(), state.positions, rescued)
+        if earlier:
+            # Only what two searches in a row find is held: the rest would keep activations alive.
+            lasting = {key: one for key, one in self._found.items() if key in earlier}
+            for _, one in lasting.values() if self.compiled else ():
+                if isinstance(one, torch.nn.Module) and id(one) not in state.positions:
+                    stop = f"a new {type(one).__name__} is found"
+                    state.add_model(one)
+                    state.taint()
+            self.regions.watch, self._found = StateWatch(state.modules, {**lasting, **rescued}), {}
+            self._next_search = log.step + _SEARCH_EVERY - 1
+        return stop if log.step > UNWATCHED_STEPS else ""
+
+    def _let_go(self) -> None:
+        self.state.modules, self.state.parameters, self.state.positions = [], [], {}
+        self.regions.watch, self._found = StateWatch(), {}

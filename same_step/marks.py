@@ -15,15 +15,33 @@ hollow one is what a replay has in its place.
 """
 hollow_storages: weakref.WeakSet[Any] = weakref.WeakSet()
 _UNPATCHED = torch._C.TensorBase
+_NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _NAN = 0xFF
 
 
+def local(tensor: Any) -> Any:
+    """Return this rank's part of a DTensor, and any other tensor as it is."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def is_plain(tensor: Any) -> bool:
+    """Tell whether a tensor's values are simply the bytes of its storage."""
+    return type(tensor).__torch_dispatch__ is _NO_DISPATCH and not (
+        tensor.layout is not torch.strided or tensor.is_meta or tensor.is_nested or tensor.is_quantized
+    )
+
+
 def storage_of(tensor: Any) -> Any:
-    return _UNPATCHED.untyped_storage(tensor)
+    """Return what carries a tensor's marks: its storage, or the tensor itself if it has none."""
+    try:
+        return _UNPATCHED.untyped_storage(getattr(tensor, "_local_tensor", tensor))
+    except RuntimeError:
+        return tensor
 
 
 def level_of(tensor: Any) -> int:
-    return int(getattr(storage_of(tensor), "cw_level", CLEAN))
+    level: int = getattr(storage_of(tensor), "cw_level", CLEAN)
+    return level
 
 
 def role_of(tensor: Any) -> str:
@@ -41,10 +59,9 @@ def mark(tensor: Any, level: int, role: str = "") -> Any:
     return tensor
 
 
-def new_hollow(shape: Any, stride: Any, dtype: Any, role: str = "") -> Any:
-    """Return a hollow tensor. It is full of NaN, so that a reader whom we don't see gets nothing usable."""
-    tensor = torch.empty_strided(shape, stride, dtype=dtype)
-    ctypes.memset(_UNPATCHED.data_ptr(tensor), _NAN, storage_of(tensor).nbytes())
+def make_hollow(tensor: Any, role: str = "") -> Any:
+    """Fill a new tensor with NaN, so that a reader whom we don't see gets nothing usable, and mark it."""
+    storage_of(tensor).fill_(_NAN)
     return mark(tensor, HOLLOW, role)
 
 
@@ -56,21 +73,32 @@ def tensors_in(value: Any) -> list[Any]:
 
 
 def bytes_of(tensor: Any) -> memoryview:
-    """Return a tensor's bytes in row order. `Tensor.numpy` would make its storage unresizable for good."""
-    if not tensor.is_cpu:  # reading its address would crash the rank
-        raise TypeError(f"the same-step hook can't read a tensor on {tensor.device}")
-    dense = tensor if tensor.is_contiguous() else tensor.detach().contiguous()
+    """Return a tensor's bytes in row order. This waits for its device.
+
+    `Tensor.numpy` would make its storage unresizable for good.
+
+    :raises TypeError: it is sparse, or of a class with its own operators.
+    """
+    dense = local(tensor)
+    if not is_plain(dense):  # reading its address could crash the rank
+        raise TypeError(f"a {type(dense).__name__} with layout {dense.layout} has no plain bytes")
+    if not (dense.is_cpu and dense.is_contiguous()) or dense.is_conj() or dense.is_neg():
+        dense = dense.detach().resolve_conj().resolve_neg().contiguous().cpu()
     if not dense.nbytes:
         return memoryview(b"")
-    array: Any = (ctypes.c_ubyte * dense.nbytes).from_address(_UNPATCHED.data_ptr(dense))
+    if not (address := _UNPATCHED.data_ptr(dense)):
+        raise TypeError("a tensor's memory has been freed")
+    array: Any = (ctypes.c_ubyte * dense.nbytes).from_address(address)
     array.owner = dense
     return memoryview(array).cast("B")
 
 
 def overwrite(tensor: Any, data: bytes) -> None:
     if data:
-        values = torch.frombuffer(bytearray(data), dtype=torch.uint8).view(tensor.dtype)
-        tensor.detach().copy_(values.view(tensor.shape))
+        target = local(tensor).data
+        values = torch.frombuffer(bytearray(data), dtype=torch.uint8).view(target.dtype)
+        with torch.inference_mode(target.is_inference()):
+            target.copy_(values.view(target.shape))
 
 
 def checksum(tensor: Any) -> int:

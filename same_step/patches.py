@@ -5,88 +5,190 @@ from __future__ import annotations
 import functools
 import os
 import threading
+import types
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, Callable
 
 import torch
 
 from . import marks
-from .hook import RankHook
+from .call_values import flatten
+from .hook import STEP, RankHook
+from .regions import COMPILED, FORWARD
 from .waiting import await_if_peer_lost
 
-_READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__")
-"""The methods of a tensor that hand out its values without an operator."""
+_READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")
+"""The methods of a tensor that hand out its values, or its gradient's, without an operator."""
+_is_traced = torch.compiler.is_dynamo_compiling
 
 
 class _Patches:
     def __init__(self, hook: RankHook) -> None:
         self.hook, self.thread = hook, threading.get_ident()
-        self.in_region = self.journals = self.forked = False
+        self.journals = self.forked = False
+        self.running = ""
+        """The kind of the region that runs."""
+        self._wrappers: set[types.CodeType] = set()
 
     @property
     def in_glue(self) -> bool:
-        return not (self.in_region or self.forked) and threading.get_ident() == self.thread
+        return not (self.running or self.forked) and threading.get_ident() == self.thread
+
+    def _set_mode(self, *, active: bool) -> None:
+        """Put our dispatch mode beneath the script's own, or take it from there."""
+        modes = [torch._C._get_dispatch_stack_at(at) for at in range(torch._C._len_torch_dispatch_stack())]
+        modes = [torch._C._pop_torch_dispatch_stack(None) for one in modes if not one.is_infra_mode()]
+        others = [one for one in reversed(modes) if one is not self.hook.glue]
+        for mode in [self.hook.glue] * active + others:
+            torch._C._push_on_torch_dispatch_stack(mode)
 
     @contextmanager
-    def region(self) -> Iterator[None]:
+    def region(self, kind: str) -> Iterator[None]:
         if self.journals:
-            torch._C._pop_torch_dispatch_stack(None)
-        self.in_region = True
+            self._set_mode(active=False)
+        self.running = kind
         try:
             yield
         except RuntimeError as error:
             await_if_peer_lost(error)
             raise
         finally:
-            self.in_region, self.journals = False, self.hook.gate is not None
+            self.running, self.journals = "", self.hook.gate is not None and not self.hook.ban
             if self.journals:
-                torch._C._push_on_torch_dispatch_stack(self.hook.glue)
+                self._set_mode(active=True)
 
     def after_fork(self) -> None:
         if self.journals and self.in_glue:  # a loader's worker has inherited the mode
-            torch._C._pop_torch_dispatch_stack(None)
+            self._set_mode(active=False)
         self.forked, self.journals = True, False
 
-    def as_region(self, kind: str, plain: Callable[..., Any]) -> Callable[..., Any]:
+    def _wraps(self, plain: Callable[..., Any]) -> Callable[[Any], Any]:
+        def wrap(patched: Any) -> Any:
+            self._wrappers.add(patched.__code__)
+            return functools.wraps(plain)(patched)
+
+        return wrap
+
+    def _run(self, kind: str, plain: Callable[..., Any], args: Any, kwargs: Any, models: list[Any]) -> Any:
+        hook = self.hook
+        with self.region(kind):
+            for model in models:
+                hook.meet(model)
+            hook.check_length()
+            if hook.ban or not self.journals:
+                return plain(*args, **kwargs)
+            return hook.regions.run(kind, functools.partial(plain, *args, **kwargs), (args, kwargs))
+
+    def as_region(self, kind: str, plain: Callable[..., Any]) -> Any:
+        @self._wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if _is_traced() or not self.in_glue or self.hook.ban:
+                return plain(*args, **kwargs)
+            models = []
+            if kind == COMPILED:
+                inner = vars(plain)["_torchdynamo_orig_callable"]
+                self.hook.compiled[getattr(inner, "__code__", type(inner))] = inner
+                models = [one for one in flatten((args, kwargs), []) if isinstance(one, torch.nn.Module)]
+            return self._run(kind, plain, args, kwargs, models)
+
+        return patched
+
+    def as_call(self, plain: Callable[..., Any]) -> Any:
+        @self._wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if _is_traced() or self.running or not self.in_glue or self.hook.ban:
+                return plain(*args, **kwargs)
+            if (
+                id(model := args[0]) in self.hook.state.positions
+                or next(model.parameters(), None) is not None
+            ):
+                return self._run(FORWARD, plain, args, kwargs, [model])
+            if "_orig_mod" in model._modules:  # under a dispatch mode it would not be compiled
+                return self._run(FORWARD, plain, args, kwargs, [model])
+            return plain(*args, **kwargs)
+
+        return patched
+
+    def as_compile(self, plain: Callable[..., Any]) -> Any:
         @functools.wraps(plain)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if not self.in_glue or (kind == "forward" and next(args[0].parameters(), None) is None):
-                return plain(*args, **kwargs)
-            with self.region():
-                if kind == "forward" and id(args[0]) not in self.hook.state.positions:
-                    self.hook.log.cannot_skip(f"a new {type(args[0]).__name__} is called")
-                    self.hook.state.add_model(args[0])
-                if not self.journals:
-                    return plain(*args, **kwargs)
-                call = functools.partial(plain, *args, **kwargs)
-                return self.hook.regions.run(kind, call, marks.tensors_in((args, kwargs)))
+            compiled = plain(*args, **kwargs)
+            if _is_traced():
+                return compiled
+            # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
+            for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
+                torch._dynamo.eval_frame.skip_code(code)
+            if isinstance(compiled, types.FunctionType) and hasattr(compiled, "_torchdynamo_orig_callable"):
+                return self.as_region(COMPILED, compiled)
+            return compiled
 
         return patched
 
-    def as_step(self, plain: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(plain)
+    def as_step(self, plain: Callable[..., Any]) -> Any:
+        @self._wraps(plain)
         def patched(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-            if optimizer not in self.hook.state.optimizers:  # also an inner one: ZeRO keeps its state there
-                self.hook.state.optimizers.append(optimizer)
-            distributed = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
-            if not (self.in_glue and distributed):
+            if _is_traced():
+                self.hook.log.ban = f"{STEP} is compiled"
                 return plain(optimizer, *args, **kwargs)
-            if any(map(callable, (*args, *kwargs.values()))):
-                self.hook.ban = "the optimizer's step has a closure"
-            with self.region():
-                return self.hook.optimizer_step(
-                    optimizer, functools.partial(plain, optimizer, *args, **kwargs)
-                )
+            return self._step(plain, optimizer, args, kwargs)
 
         return patched
 
-    def as_reader(self, name: str) -> Callable[..., Any]:
+    def _step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+        hook, call = self.hook, functools.partial(plain, optimizer, *args, **kwargs)
+        if optimizer not in hook.state.optimizers and not hook.ban:  # an inner one too
+            hook.state.optimizers.append(optimizer)
+        if self.running not in ("", STEP):
+            hook.log.forbid(f"{STEP} is called inside {self.running}")
+        distributed = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
+        if not (self.in_glue and distributed):
+            return call()
+        closure = kwargs.get("closure", args[0] if args else None)
+        if callable(closure) and not hook.ban:
+            others = {name: one for name, one in kwargs.items() if name != "closure"}
+            rest = args if "closure" in kwargs else args[1:]
+            return self._step_with(closure, optimizer, lambda one: plain(optimizer, one, *rest, **others))
+        with self.region(STEP), hook.stepping(optimizer, call):
+            return None if hook.log.skipping else call()
+
+    def _step_with(self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]) -> Any:
+        """Run a closure, with its forward and backward passes, as glue. The gate follows when it returns."""
+        hook, passed = self.hook, False
+        with ExitStack() as rest_of_step:
+
+            def then_gate() -> Any:
+                nonlocal passed
+                if passed:
+                    hook.log.forbid(f"{type(optimizer).__name__} calls its closure more than once")
+                    return closure()
+                loss = closure()
+                if not self.in_glue:
+                    return loss
+                passed = True
+                rest_of_step.enter_context(self.region(STEP))
+                rest_of_step.enter_context(hook.stepping(optimizer, lambda: step(lambda: loss)))
+                return loss
+
+            with torch.set_grad_enabled(hook.log.skipping or torch.is_grad_enabled()):
+                result = then_gate() if hook.log.skipping else step(then_gate)
+            if not passed:
+                hook.log.forbid(f"{type(optimizer).__name__} does not call its closure")
+                rest_of_step.enter_context(self.region(STEP))
+                rest_of_step.enter_context(hook.stepping(optimizer, lambda: None))
+            return result
+
+    def as_reader(self, name: str) -> Any:
         plain = getattr(torch.Tensor, name)
 
+        @self._wraps(plain)
         def patched(tensor: Any, *args: Any, **kwargs: Any) -> Any:
-            if self.journals and (self.in_glue or threading.get_ident() != self.thread):
-                self.hook.glue.note_read(marks.level_of(tensor), f"Tensor.{name}")
+            if not _is_traced() and self.journals:
+                # A GPU's backward pass runs in threads of its own, which belong to the region.
+                other = threading.get_ident() != self.thread and torch._C._current_graph_task_id() < 0
+                if other or self.in_glue:
+                    level = marks.TAINTED if name == "retain_grad" else marks.level_of(tensor)
+                    self.hook.glue.note_read(level, f"Tensor.{name}")
             return plain(tensor, *args, **kwargs)
 
         return patched
@@ -95,18 +197,15 @@ class _Patches:
 def install() -> RankHook:
     """Patch torch, and return the rank's hook. Call this once, before the script makes an optimizer."""
     hook, module, optimizer = RankHook(), torch.nn.Module, torch.optim.Optimizer
-    patches, set_attribute, wrap_step = _Patches(hook), module.__setattr__, optimizer.profile_hook_step
-
-    def assign(target: Any, name: str, value: Any) -> None:
-        if patches.in_region and patches.journals:
-            hook.regions.note_assignment(target, name, value)
-        set_attribute(target, name, value)
-
-    module.__call__, module.__setattr__ = patches.as_region("forward", module.__call__), assign
+    patches, wrap_step = _Patches(hook), optimizer.profile_hook_step
+    module.__call__ = patches.as_call(module.__call__)
     optimizer.profile_hook_step = staticmethod(lambda step: patches.as_step(wrap_step(step)))
+    patches.as_step(wrap_step)  # so that dynamo is told of its code before there is an optimizer
+    torch.compile = patches.as_compile(torch.compile)
     torch.autograd.backward = patches.as_region("backward", torch.autograd.backward)
     torch.autograd.grad = patches.as_region("autograd.grad", torch.autograd.grad)
-    torch.nn.utils.clip_grad_norm_ = patches.as_region("clipping", torch.nn.utils.clip_grad_norm_)
+    for name in ("clip_grad_norm_", "clip_grad_value_"):
+        setattr(torch.nn.utils, name, patches.as_region("clipping", getattr(torch.nn.utils, name)))
     for name in _READERS:
         setattr(torch.Tensor, name, patches.as_reader(name))
     os.register_at_fork(after_in_child=patches.after_fork)

@@ -3,131 +3,183 @@
 from __future__ import annotations
 
 import io
-import pickle
-from typing import Any, Callable
+import operator
+import types
+from typing import Any, Callable, NamedTuple
 
 import torch
 
-from . import marks, results
+from . import devices, marks, results
+from .call_values import ResultPickler, ResultUnpickler, flatten, plain_value
+from .census import first_difference, take_census
+from .late_reads import LateReads
 from .step_log import StepLog
 from .training_state import TrainingState
-from .watch import StateWatch
+from .watch import ABSENT, SCALARS, StateWatch, WatchReading
 
-_SCALARS = (type(None), bool, int, float, str)
-_ABSENT = object()
+FORWARD, COMPILED = "forward", "a compiled function"
+_VERSION = operator.attrgetter("_version")
+
+
+class _Interrupted(NamedTuple):
+    """The note of the region in which a survivor was rescued."""
+
+    census: dict[str, Any]
 
 
 class RegionRunner:
     """Runs regions and journals what they produce, or skips them and produces that from the journal."""
 
-    def __init__(self, log: StepLog, state: TrainingState) -> None:
-        self._log, self._state = log, state
+    def __init__(self, log: StepLog, state: TrainingState, late: LateReads) -> None:
+        self._log, self._state, self._late = log, state, late
         self.watch = StateWatch()
         self.hollow_gradients: dict[int, Any] = {}
-        self._replaced: dict[tuple[int, str], Any] = {}
-        """The values that the running region has replaced in modules, by position and attribute."""
+        self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
+        """Methods of modules that the running region has called, and that a replay calls in its place."""
+        self._running: tuple[Any, WatchReading] | None = None
 
-    def note_assignment(self, module: Any, name: str, value: Any) -> None:
-        """Note that a region is about to set a module's attribute.
+    def notes_so_far(self) -> list[Any]:
+        """Return the notes of the step under way, for a rescue. A running region gets a census."""
+        running, notes = self._running, list(self._log.notes)
+        arrived = next((at for at, note in enumerate(notes) if not devices.has_arrived(note)), None)
+        if arrived is not None or running is None or not devices.has_arrived(running[0]):
+            return notes[:arrived]
+        try:
+            census = take_census(self._state.modules, self._state.positions)
+            changed = {name for _, name in self.watch.assigned_since(running[1])}
+        except RuntimeError:  # the region still runs, and has changed a container
+            return notes
+        if running is not self._running or len(notes) != len(self._log.notes):
+            return notes
+        kept = {path: one for path, one in census.items() if changed.isdisjoint(path.strip(")").split("."))}
+        return [*notes, (running[0], _Interrupted(kept))]
 
-        Scalars are journaled. DDP also lists its buffers anew in each pass, which a replay may leave out.
-        """
-        position = self._state.positions.get(id(module))
-        if position is not None and (type(value) in _SCALARS or _is_ddp(module)):
-            self._replaced.setdefault((position, name), vars(module).get(name, _ABSENT))
-
-    def watched(self, kind: str, call: Callable[[], Any]) -> tuple[Any, dict[tuple[int, str], Any]]:
-        """Run a region. Return its result and its assignments. Any other change makes the step a stop."""
-        before, self._replaced = self.watch.read(), {}
-        result = call()
-        assigned = self._assign(self._replaced)
+    def changes_since(self, kind: str, before: WatchReading) -> dict[tuple[int, str], Any]:
+        """Return a region's assignments to modules. Any change that can't be journaled makes a stop."""
+        assigned = {}
         if path := self.watch.changed_since(before):
             self._log.cannot_skip(f"{kind} changes {path}")
-        self._assign(assigned)
-        return result, {key: value for key, value in assigned.items() if type(value) in _SCALARS}
+        for (at, name), value in self.watch.assigned_since(before).items():
+            module = self._state.modules[at]
+            if type(value) in SCALARS or value is ABSENT or self._can_journal(value):
+                assigned[at, name] = value
+            elif not isinstance(
+                module, torch.nn.parallel.DistributedDataParallel
+            ):  # it lists its buffers anew
+                self._log.cannot_skip(f"{kind} changes {type(module).__name__}.{name}")
+        return assigned
 
-    def _assign(self, values: dict[tuple[int, str], Any]) -> dict[tuple[int, str], Any]:
-        old = {}
-        for (position, name), value in values.items():
-            attributes = vars(self._state.modules[position])
-            old[position, name], attributes[name] = attributes.get(name, _ABSENT), value
-            if value is _ABSENT:
-                del attributes[name]
-        return old
+    def _can_journal(self, value: Any) -> bool:
+        if isinstance(value, types.MethodType):  # Lightning redirects `forward` for each call
+            return id(value.__self__) in self._state.positions
+        return type(value) is torch.Tensor and value.numel() <= results.SMALL and not marks.level_of(value)
 
-    def require_computed(self, kind: str, inputs: list[Any]) -> None:
-        gradients = [] if kind == "forward" else marks.tensors_in([p.grad for p in self._state.parameters])
-        if marks.HOLLOW in map(marks.level_of, inputs + gradients):
+    def require_computed(self, kind: str, tensors: list[Any]) -> None:
+        if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
             self._log.refuse(f"{kind} gets a tensor that was not computed")
 
-    def run(self, kind: str, call: Callable[[], Any], inputs: list[Any]) -> Any:
-        log, clean = self._log, [one for one in inputs if marks.level_of(one) == marks.CLEAN]
-        key = kind, [marks.checksum(one) for one in clean]
-        note = log.expect(key, kind)
-        if log.skipping:
-            log.notes.append((key, note))
-            return self._skip(*note)
-        self.require_computed(kind, inputs)
-        generators, versions = results.random_states(), _versions(clean)
-        result, assigned = self.watched(kind, call)
-        if versions != _versions(clean):
-            log.cannot_skip(f"{kind} changes its input")
-        made: list[Any] = []
-        pickled = io.BytesIO()
+    def run(self, kind: str, call: Callable[[], Any], arguments: Any) -> Any:
+        log, state = self._log, self._state
+        with log.guard:
+            leaves = flatten(arguments, [])
+            inputs = [one for one in leaves if isinstance(one, torch.Tensor)]
+            key = kind, [self._compared(kind, one) for one in leaves]
+            self._late.note(inputs, kind)
+            state.note_leaves(inputs)
+            note = log.expect(key, kind)
+            if isinstance(note, _Interrupted):
+                if why := first_difference(note.census, take_census(state.modules, state.positions)):
+                    log.refuse(why)
+                note = None
+            if log.skipping:
+                log.notes.append((key, note))
+                return self._skip(*note)
+            if log.first_run:
+                gradients = [] if kind in (FORWARD, COMPILED) else [one.grad for one in state.parameters]
+                self.require_computed(kind, inputs + marks.tensors_in(gradients))
+            generators, versions, weights = results.random_states(), _versions(inputs), self._weights()
+            before = self.watch.read(users_code=kind != "clipping")
+            self.repeated_calls, self._running = [], (key, before)
         try:
-            _ResultPickler(pickled, made).dump((result, assigned))
-        except Exception as error:
-            log.cannot_skip(f"the result of {kind} can't be journaled: {error}")
-        gradients = [at for at, p in enumerate(self._state.parameters) if p.grad is not None]
-        for at in gradients:
-            marks.mark(self._state.parameters[at].grad, marks.TAINTED, "gradient")
-        entries = [results.describe(one, log.step) for one in made]
-        produced = entries, results.changed_random_states(generators), gradients
-        if note and note[1:] != produced:
-            log.refuse(f"{kind} gives another result than in the first run")
-        log.notes.append((key, (pickled.getvalue(), *produced)))
+            result = call()
+        except results.SkippedGraphError as error:
+            log.refuse(str(error))
+        except BaseException as error:
+            log.cannot_skip(f"{kind} raises {type(error).__name__}")
+            raise
+        self._running = None
+        if not log.ban:
+            with log.guard:
+                assigned, after = self.changes_since(kind, before), flatten(arguments, [])
+                if versions != _versions(inputs) or not _same_leaves(leaves, after):
+                    log.cannot_skip(f"{kind} changes its input")
+                if weights != self._weights():
+                    log.cannot_skip(f"{kind} changes the weights")
+                    log.unusable = log.stop
+                if kind == "backward" and state.has_other_gradients():
+                    log.cannot_skip("backward computes the gradient of a tensor that is no parameter")
+                produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
+                if note and note[1:] != produced[1:]:
+                    log.refuse(f"{kind} gives another result than in the first run")
+                log.notes.append((key, produced))
         return result
+
+    def _weights(self) -> list[int]:
+        return list(map(_VERSION, self._state.parameters))
+
+    def _compared(self, kind: str, leaf: Any) -> Any:
+        if not isinstance(leaf, torch.Tensor):
+            return plain_value(leaf)
+        if not marks.is_plain(marks.local(leaf)):
+            self._log.cannot_skip(f"{kind} gets a {type(leaf).__name__} with layout {leaf.layout}")
+        elif marks.level_of(leaf) == marks.CLEAN:
+            return devices.checksum_of(leaf)
+        return None
+
+    def _describe(self, kind: str, outcome: Any, generators: dict[str, Any]) -> tuple[Any, ...]:
+        log, pickled, gradients = self._log, io.BytesIO(), []
+        pickler = ResultPickler(pickled, self._state)
+        try:
+            pickler.dump(outcome)
+        except Exception as error:  # a class's own `__reduce__` may raise anything
+            log.cannot_skip(f"the result of {kind} can't be journaled: {error}")
+        if kind in ("backward", COMPILED):
+            for at, parameter in enumerate(self._state.parameters):
+                if (gradient := parameter.grad) is not None:
+                    gradients.append(at)
+                    storage = marks.storage_of(gradient)
+                    storage.cw_level, storage.cw_role, storage.cw_step = marks.TAINTED, "gradient", log.step
+        whole = sum(one.nbytes for one in pickler.made) <= self._late.most_bytes
+        entries = [results.describe(one, log.step, whole=whole) for one in pickler.made]
+        return pickled.getvalue(), entries, results.changed_random_states(generators), gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[int]) -> Any:
-        made = [results.rebuild(entry, with_graph=True) for entry in entries]
-        result, assigned = _ResultUnpickler(pickled, made).load()
-        self._assign(assigned)
+        state, step = self._state, self._log.step
+        made = [results.rebuild(entry, step, with_graph=True) for entry in entries]
+        result, assigned, calls = ResultUnpickler(pickled, state, made).load()
+        for (at, name), value in assigned.items():
+            vars(state.modules[at])[name] = value
+            if value is ABSENT:
+                del vars(state.modules[at])[name]
+        for module, name, args, kwargs in calls:
+            getattr(module, name)(*args, **kwargs)
         results.set_random_states(generators)
         for at in gradients:
-            one = self._state.parameters[at]
             if at not in self.hollow_gradients:
-                self.hollow_gradients[at] = marks.new_hollow(one.shape, one.stride(), one.dtype, "gradient")
-            one.grad = self.hollow_gradients[at]
+                self.hollow_gradients[at] = marks.make_hollow(
+                    torch.empty_like(state.parameters[at]), "gradient"
+                )
+            state.parameters[at].grad = self.hollow_gradients[at]
+            marks.storage_of(self.hollow_gradients[at]).cw_step = step
         return result
-
-
-def _is_ddp(module: Any) -> bool:
-    return isinstance(module, torch.nn.parallel.DistributedDataParallel)
 
 
 def _versions(tensors: list[Any]) -> list[int]:
     return [one._version for one in tensors if not one.is_inference()]
 
 
-class _ResultPickler(pickle.Pickler):
-    """Puts tensors into the list `made`, and only their positions into the pickle."""
-
-    def __init__(self, file: io.BytesIO, made: list[Any]) -> None:
-        super().__init__(file)
-        self._made = made
-
-    def persistent_id(self, value: Any) -> int | None:
-        if not torch.is_tensor(value):
-            return None
-        if all(one is not value for one in self._made):
-            self._made.append(value)
-        return next(at for at, one in enumerate(self._made) if one is value)
-
-
-class _ResultUnpickler(pickle.Unpickler):
-    def __init__(self, pickled: bytes, made: list[Any]) -> None:
-        super().__init__(io.BytesIO(pickled))
-        self._made = made
-
-    def persistent_load(self, position: int) -> Any:
-        return self._made[position]
+def _same_leaves(before: list[Any], after: list[Any]) -> bool:
+    pairs = zip(before, after)
+    return len(before) == len(after) and all(
+        a is b or (type(a) is type(b) is int and a == b) for a, b in pairs
+    )

@@ -84,12 +84,10 @@ class RankReplay:
         try:
             offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
             groups = self._sources or [group for group, found in offsets.items() for _ in found]
-            state.load([(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)])
+            sources = [(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)]
+            state.load(sources, log.first_run[log.step].buffers)
         except Exception as error:
             log.refuse(f"the rescued tensors can't be installed: {error}")
-        for buffer, data in zip(state.buffers(), log.first_run[log.step].buffers):
-            marks.overwrite(buffer, data)
-        state.taint()
         hook.regions.hollow_gradients.clear()
         assert hook.gate is not None
         # So a second death before the next snapshot skips these steps again.

@@ -37,6 +37,8 @@ class RankRescue:
         else:
             self.stopped = self.stopped or hook.update.acquire(timeout=_UPDATE_SECONDS)
             unusable = hook.ban or log.unusable if self.stopped else "it hangs in the optimizer's step"
+        if not unusable and hook.state.replaced():
+            unusable = "the script has replaced the `.data` of a parameter"
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
         at_gate = hook.pending_update is not None
         report = RescueReport(
@@ -47,7 +49,7 @@ class RankRescue:
             own=gate.own.summary(),
             mirrored=gate.mirrored.summary(),
         )
-        interrupted = StepRecord([], [], pickle.dumps(list(log.notes)), [])
+        interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
         pickle.dump({log.step: interrupted, **gate.own.records}, own)
         pickle.dump(gate.mirrored.records.copy(), mirrored)
         return report

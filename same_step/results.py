@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import importlib
 import random
 import sys
 import weakref
@@ -9,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from . import marks
+from . import devices, marks
 
 SMALL = 256
 """The most elements of a result whose values are journaled. So a skipped step has its true loss."""
@@ -23,20 +25,26 @@ class TensorEntry(NamedTuple):
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     dtype: Any
+    device: Any
     requires_grad: bool
-    data: bytes | None
+    data: Any
 
 
-def describe(tensor: Any, step: int) -> TensorEntry:
-    """Return a result's entry. One that is not small and clean becomes tainted."""
+def describe(tensor: Any, step: int, *, whole: bool = False) -> TensorEntry:
+    """Return a result's entry. One that is not clean, or neither small nor `whole`, becomes tainted."""
     data = None
-    if tensor.numel() <= SMALL and marks.level_of(tensor) == marks.CLEAN:
-        data = bytes(marks.bytes_of(tensor))
+    if (whole or tensor.numel() <= SMALL) and marks.level_of(tensor) == marks.CLEAN:
+        data = devices.values_of(tensor)
     else:
-        storage = marks.storage_of(marks.mark(tensor, marks.TAINTED))
-        vars(storage).setdefault("cw_step", step)
-        large_results.add(storage)
-    return TensorEntry(tuple(tensor.shape), tensor.stride(), tensor.dtype, tensor.requires_grad, data)
+        taint(tensor, step)
+    shape = tuple(tensor.shape)
+    return TensorEntry(shape, tensor.stride(), tensor.dtype, tensor.device, tensor.requires_grad, data)
+
+
+def taint(tensor: Any, step: int) -> None:
+    storage = marks.storage_of(marks.mark(tensor, marks.TAINTED))
+    vars(storage).setdefault("cw_step", step)
+    large_results.add(storage)
 
 
 class _SkippedForward(torch.autograd.Function):  # type: ignore[misc]
@@ -48,37 +56,63 @@ class _SkippedForward(torch.autograd.Function):  # type: ignore[misc]
 
     @staticmethod
     def backward(_context: Any, _gradient: Any) -> Any:
-        raise RuntimeError("a backward pass runs through a forward pass that was skipped")
+        raise SkippedGraphError("a backward pass runs through a forward pass that was skipped")
 
 
-def rebuild(entry: TensorEntry, *, with_graph: bool) -> Any:
+class SkippedGraphError(Exception):
+    """A real backward pass needs the graph of a forward pass that was skipped."""
+
+
+def rebuild(entry: TensorEntry, step: int, *, with_graph: bool) -> Any:
+    tensor = torch.empty_strided(entry.shape, entry.stride, dtype=entry.dtype, device=entry.device)
     if entry.data is None:
-        tensor = marks.new_hollow(entry.shape, entry.stride, entry.dtype)
+        marks.storage_of(marks.make_hollow(tensor)).cw_step = step
     else:
-        tensor = torch.empty_strided(entry.shape, entry.stride, dtype=entry.dtype)
+        # An expanded tensor has fewer places than values.
+        tensor = tensor.contiguous() if 0 in entry.stride else tensor
         marks.overwrite(tensor, entry.data)
     if with_graph and entry.requires_grad:
-        return _SkippedForward.apply(torch.zeros((), requires_grad=True), [tensor])
+        with torch.enable_grad():
+            return _SkippedForward.apply(torch.zeros((), requires_grad=True), [tensor])
     return tensor
 
 
+def _memory_of(value: Any, kind: type) -> bytes:
+    """Return the fields of a native object. `getstate` would take twenty times as long."""
+    return ctypes.string_at(id(value) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
+
+
 def random_states() -> dict[str, Any]:
-    """Return the states of the process's global generators, as values that can be compared."""
-    states = {"torch": bytes(marks.bytes_of(torch.get_rng_state())), "python": random.getstate()}
-    if numpy := sys.modules.get("numpy.random"):
-        name, keys, *rest = numpy.get_state()
-        states["numpy"] = (name, tuple(keys.tolist()), *rest)
+    """Return values that change with the process's global generators."""
+    python: Any = random.random.__self__  # type: ignore[attr-defined]
+    states = {
+        "torch": bytes(marks.bytes_of(torch.get_rng_state())),
+        "cuda": devices.random_states(),
+        "python": (_memory_of(python, random.Random.__mro__[1]), python.gauss_next),
+    }
+    if numpy := sys.modules.get("numpy.random.mtrand"):
+        states["numpy"] = [_memory_of(one, type(one)) for one in (numpy._rand, numpy._rand._bit_generator)]
     return states
 
 
 def changed_random_states(before: dict[str, Any]) -> dict[str, Any]:
-    return {name: state for name, state in random_states().items() if before.get(name) != state}
+    """Return the states of the generators that have changed, as values that can be compared and set."""
+    changed = {name: state for name, state in random_states().items() if before.get(name) != state}
+    if "python" in changed:
+        changed["python"] = random.getstate()
+    if "numpy" in changed:
+        name, keys, *rest = sys.modules["numpy.random"].get_state()
+        changed["numpy"] = (name, keys.tobytes(), *rest)
+    return changed
 
 
 def set_random_states(states: dict[str, Any]) -> None:
     if "torch" in states:
         torch.set_rng_state(torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8))
+    if "cuda" in states:
+        devices.set_random_states(states["cuda"])
     if "python" in states:
         random.setstate(states["python"])
     if "numpy" in states:
-        sys.modules["numpy.random"].set_state(states["numpy"])
+        name, keys, *rest = states["numpy"]
+        importlib.import_module("numpy.random").set_state((name, list(memoryview(keys).cast("I")), *rest))

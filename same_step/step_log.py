@@ -10,15 +10,30 @@ from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
 from .waiting import await_recovery
+from .watch import is_library
 
 REFUSED = 86
 """The exit status of a rank that refuses a replay."""
 
 
 def _users_line() -> str:
-    ours = (os.path.dirname(__file__), os.path.dirname(sys.modules["torch"].__file__ or ""))  # noqa: PTH120
     lines = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe()))
-    return next((f" ({path}:{line})" for path, line in lines if not path.startswith(ours)), "")
+    return next((f" ({path}:{line})" for path, line in lines if not is_library(path)), "")
+
+
+class _Guard:
+    """Turns an error of the hook's own into a ban, so that the job goes on."""
+
+    def __init__(self, log: StepLog) -> None:
+        self._log = log
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, Exception):
+            self._log.forbid(f"the hook can't follow the script: {error or type(error).__name__}")
+        return isinstance(error, Exception)
 
 
 class StepLog:
@@ -31,6 +46,9 @@ class StepLog:
         """Why this step can't be skipped."""
         self.unusable = ""
         """Why the weights are no longer those that the last optimizer step has left."""
+        self.ban = ""
+        """Why no step can be skipped."""
+        self.guard = _Guard(self)
         self.skipping = False
         self.first_run: dict[int, StepRecord] = {}
         self.on_refusal: Callable[[str], None] | None = None
@@ -54,6 +72,12 @@ class StepLog:
         if self.skipping:
             self.refuse(why)
         self.stop = self.stop or why + _users_line()
+
+    def forbid(self, why: str) -> None:
+        """Ban the job for good. A replay that is not yet proven is refused."""
+        if self.first_run:
+            self.refuse(why)
+        self.ban = self.ban or why + _users_line()
 
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""

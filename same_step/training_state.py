@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import operator
 import pickle
+import threading
+import weakref
 import zlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import IO, Any
 
 import torch
 
-from . import marks
+from . import devices, marks
+from .plan import UNWATCHED_STEPS
 
-_SLICE_BYTES = 1 << 16
-"""How much of each tensor a step's fingerprint covers. The next step covers the next slice."""
+_LEAST_SLICE, _SLICES = 256, 4096
+"""A fingerprint covers a slice of each tensor, and the next one the next slice. The least is in elements."""
+_TURNS = 8
+"""Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
+_SMALL_BUFFER_BYTES = 1 << 16
 
 
 class TrainingState:
-    """The models and optimizers that a rank has called. Parameters are known by their position."""
+    """The models and optimizers that a rank has called. Parameters are known by their position.
+
+    Moving averages follow the parameters. The glue may write both, and so a rescue may find them some writes
+    into the next step. It saves that number, and the replay leaves out so many writes.
+    """
 
     def __init__(self) -> None:
         self.modules: list[Any] = []
@@ -24,79 +36,196 @@ class TrainingState:
         """The position of each module, by its id."""
         self.optimizers: list[Any] = []
         self.parameters: list[Any] = []
+        self.lock = threading.Lock()
+        """Held while the weights or their averages change."""
+        self.writes: Counter[int] = Counter()
+        """How often the glue has written each storage in this step, by id."""
+        self.ahead: dict[int, int] = {}
+        """How many of this step's writes an installed storage holds. It is hollow until they have passed."""
+        self.written: list[Any] = []
+        """The GPUs' events after the last write."""
+        self._averages: list[Any] = []
+        self._leaves: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._storages: list[Any] = []
+        self._sizes: tuple[Any, ...] = ()
+        self._ids: list[int] = []
+        self._large_buffers: dict[int, Any] = {}
+        """The checksum of each that has never changed, by position; None for the others."""
 
     def add_model(self, model: Any) -> None:
         for module in model.modules():
             if self.positions.setdefault(id(module), len(self.modules)) == len(self.modules):
                 self.modules.append(module)
 
+    def add_average(self, storage: Any) -> None:
+        storage.cw_role = "state"
+        self._averages.append(weakref.ref(storage))
+
+    def note_leaves(self, tensors: Sequence[Any]) -> None:
+        """Remember those that get a gradient without being parameters, such as an adversarial input."""
+        for tensor in tensors:
+            if tensor.requires_grad and tensor.is_leaf and not marks.role_of(tensor):
+                self._leaves[id(tensor)] = tensor
+
+    def has_other_gradients(self) -> bool:
+        leaves = list(self._leaves.values())
+        return any(one.is_leaf and one.grad is not None and not marks.role_of(one) for one in leaves)
+
     def buffers(self) -> list[Any]:
         return [one for module in self.modules for one in module._buffers.values() if one is not None]
 
+    def _entry(self, parameter: Any) -> dict[str, Any]:
+        entry = {"": parameter}
+        for number, optimizer in enumerate(self.optimizers):
+            entry.update((f"{number}.{k}", v) for k, v in optimizer.state.get(parameter, {}).items())
+        return entry
+
+    def _average_tensors(self) -> list[Any]:
+        storages = [storage for one in self._averages if (storage := one()) is not None]
+        return [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages]
+
     def _entries(self) -> Iterator[dict[str, Any]]:
         """Yield each parameter's optimizer state, with the parameter itself under ""."""
-        for parameter in self.parameters:
-            entry = {"": parameter}
-            for number, optimizer in enumerate(self.optimizers):
-                entry.update((f"{number}.{k}", v) for k, v in optimizer.state.get(parameter, {}).items())
-            yield entry
+        yield from map(self._entry, self.parameters)
+        yield from ({"": one} for one in self._average_tensors())
 
     def taint(self) -> None:
         """Find all parameters, and mark them, their optimizer states and the buffers."""
         found = [one for module in self.modules for one in module._parameters.values() if one is not None]
         found += [one for each in self.optimizers for group in each.param_groups for one in group["params"]]
-        self.parameters = list({id(one): one for one in found}.values())
-        for tensor in marks.tensors_in(list(self._entries())):
-            marks.mark(tensor, marks.TAINTED, "state")
-        for tensor in self.buffers():
-            marks.mark(tensor, marks.TAINTED, "buffer")
+        self.parameters = list(dict(zip(map(id, found), found)).values())
+        self._storages = list(map(marks.storage_of, self.parameters))
+        inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
+        inner = [one for one in inner if isinstance(one, torch.Tensor)]
+        for role, tensors in (("state", self.parameters + inner), ("buffer", self.buffers())):
+            for tensor in tensors:
+                if not marks.is_plain(marks.local(tensor)):
+                    raise TypeError(
+                        f"the model has a tensor of type {tensor.type()} ({type(tensor).__name__})"
+                    )
+                marks.mark(tensor, marks.TAINTED, role)
+
+    def retaint(self) -> bool:
+        """Do as `taint` after an optimizer's step, unless it has left all in place, as most do.
+
+        Return whether the optimizers' states have new entries.
+        """
+        inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
+        groups = [len(group["params"]) for each in self.optimizers for group in each.param_groups]
+        before, self._sizes = self._sizes, (len(inner), groups, len(self.modules))
+        # By id, so that tensors which the optimizer has replaced are freed.
+        ids, self._ids = self._ids, list(map(id, inner + self.buffers()))
+        if before != self._sizes or ids != self._ids or self.replaced() or not self._marked(inner[-2:]):
+            self.taint()
+        return before[:2] != self._sizes[:2]
+
+    def _marked(self, values: list[Any]) -> bool:
+        return all(marks.role_of(one) for one in values if torch.is_tensor(one))
+
+    def replaced(self) -> bool:
+        """Tell whether a parameter has got other memory, as by `weight.data = …`, which is no operator."""
+        return not all(map(operator.is_, map(marks.storage_of, self.parameters), self._storages))
+
+    def begin_step(self) -> None:
+        self.writes.clear()
+        self.written = devices.mark_streams(self.parameters)
 
     def fingerprints(self, step: int) -> list[int]:
-        """Return a checksum for each parameter, of a slice of it, its optimizer state and its gradient."""
-        found = []
-        for entry in self._entries():
-            value = 0
-            for tensor in marks.tensors_in([entry, entry[""].grad]):
-                data = marks.bytes_of(tensor)
-                begin = step % max(1, -(-len(data) // _SLICE_BYTES)) * _SLICE_BYTES
-                value = zlib.crc32(data[begin : begin + _SLICE_BYTES], value)
-            found.append(value)
+        """Return a checksum for each parameter, of a slice of its gradient and at times of its state."""
+        owners, slices, averages = [], [], self._average_tensors()
+        with torch.no_grad():
+            for at, parameter in enumerate(self.parameters + averages):
+                tensors = [] if (gradient := parameter.grad) is None else [gradient]
+                if step <= UNWATCHED_STEPS or (at + step) % _TURNS == 0:
+                    tensors += filter(torch.is_tensor, self._entry(parameter).values())
+                for tensor in tensors:
+                    owners.append(at)
+                    slices.append(_slice(marks.local(tensor), step))
+            found = [0] * (len(self.parameters) + len(averages))
+            for at, data in zip(owners, devices.gather(slices)):
+                found[at] = zlib.crc32(data, found[at])
         return found
+
+    def buffer_values(self) -> list[bytes]:
+        """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
+        buffers = [marks.local(one).detach() for one in self.buffers()]
+        for at, buffer in enumerate(buffers):
+            if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(at, 0) is not None:
+                now = devices.checksum_of(buffer)
+                if self._large_buffers.setdefault(at, now) == now:
+                    buffers[at] = buffer.new_empty(0)
+                else:
+                    self._large_buffers[at] = None
+        return devices.gather([one.reshape(-1) for one in buffers])
 
     def save(self, file: IO[bytes]) -> list[int]:
         """Write each parameter with its optimizer state, and return the offset of each."""
         offsets = []
-        for entry in self._entries():
-            offsets.append(file.tell())
-            pickle.dump({name: _header(value) for name, value in entry.items()}, file)
-            for value in entry.values():
-                if torch.is_tensor(value):
-                    file.write(marks.bytes_of(value))
+        with devices.own_streams(self.parameters, self.written):
+            for entry in self._entries():
+                offsets.append(file.tell())
+                data = {name: marks.bytes_of(one) for name, one in entry.items() if torch.is_tensor(one)}
+                headers = {name: ("value", value) for name, value in entry.items()}
+                for name, values in data.items():
+                    key = id(marks.storage_of(entry[name]))
+                    writes = max(self.writes[key], self.ahead.get(key, 0))
+                    headers[name] = ("tensor", (_form(entry[name]), zlib.crc32(values), writes))
+                pickle.dump(headers, file)
+                for values in data.values():
+                    file.write(values)
         return offsets
 
-    def load(self, sources: Sequence[tuple[IO[bytes], int]]) -> None:
-        """Overwrite each parameter and its optimizer state from a donor's file, at an offset.
+    def load(self, sources: Sequence[tuple[IO[bytes], int]], buffers: Sequence[bytes]) -> None:
+        """Overwrite each parameter and its optimizer state from a donor's file at an offset, and the buffers.
 
         :raises ValueError: the file is damaged, or its state has another form.
         """
-        if len(sources) != len(self.parameters):
-            raise ValueError(f"{len(sources)} parameters were rescued, not {len(self.parameters)}")
-        for position, (entry, (file, offset)) in enumerate(zip(self._entries(), sources)):
+        entries = list(self._entries())
+        ahead: dict[int, int] = {}
+        if (len(sources), len(buffers)) != (len(entries), len(self.buffers())):
+            raise ValueError(
+                f"{len(sources)} parameters and {len(buffers)} buffers are not what the model has"
+            )
+        for position, (entry, (file, offset)) in enumerate(zip(entries, sources)):
             file.seek(offset)
             headers = pickle.load(file)  # noqa: S301 - written by a rank of this job
             if headers.keys() != entry.keys():
                 raise ValueError(f"the optimizer's state of parameter {position} has other entries")
-            for name, header in headers.items():
-                if torch.is_tensor(value := entry[name]):
-                    marks.overwrite(value, file.read(value.nbytes))
-                elif header[0] == "value":
+            for name, (kind, header) in headers.items():
+                if kind == "value":
                     number, _, key = name.partition(".")
-                    value = self.optimizers[int(number)].state[entry[""]][key] = header[1]
-                if _header(value) != header:
+                    self.optimizers[int(number)].state[entry[""]][key] = header
+                    continue
+                tensor, (form, checksum, writes) = entry[name], header
+                data = file.read(marks.local(tensor).nbytes)
+                if (form, checksum) != (_form(tensor), zlib.crc32(data)):
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
+                marks.overwrite(tensor, data)
+                if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:
+                    raise ValueError(f"the donors of parameter {position} were at different points")
+        for buffer, data in zip(self.buffers(), buffers):
+            marks.overwrite(buffer, data)
+        self.taint()
+        self.ahead = {key: writes for key, writes in ahead.items() if writes}
+        for tensor in marks.tensors_in(entries):
+            marks.mark(tensor, marks.HOLLOW if id(marks.storage_of(tensor)) in self.ahead else marks.TAINTED)
 
 
-def _header(value: Any) -> tuple[Any, ...]:
-    if torch.is_tensor(value):
-        return "tensor", tuple(value.shape), value.dtype, marks.checksum(value)
-    return "value", value
+def _values(entry: Any) -> Any:
+    return entry.values() if isinstance(entry, dict) else (entry,)
+
+
+def _form(tensor: Any) -> tuple[Any, ...]:
+    return tuple(marks.local(tensor).shape), tensor.dtype
+
+
+def _slice(tensor: Any, step: int) -> Any:
+    if tensor.is_sparse:
+        raise TypeError("a gradient is sparse")
+    if (count := tensor.numel()) > _LEAST_SLICE:
+        size = max(_LEAST_SLICE, count // _SLICES)
+        # The second term moves on where the number of slices is a multiple of the turns.
+        begin = min((step + step // _TURNS) % -(-count // size) * size, count - size)
+        if tensor.is_contiguous() or 0 not in tensor.stride():
+            return tensor.as_strided((size,), (1,), tensor.storage_offset() + begin)
+    return tensor.reshape(-1)[:_LEAST_SLICE] if tensor.dim() != 1 else tensor

@@ -2,96 +2,243 @@
 
 from __future__ import annotations
 
+import functools
 import gc
+import itertools
 import operator
 import random
 import sys
 import sysconfig
 import types
 from collections import deque
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Callable, NamedTuple
 
 import torch
 
 from . import marks
 
+SCALARS = frozenset((type(None), bool, int, float, str))
+ABSENT = object()
 _CONTAINERS = (dict, list, set, deque, types.CellType)
-_MOST_ITEMS = 1000
-_LIBRARIES = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib")), __file__.rpartition("/")[0])
+_MOST_ITEMS, _MOST_ARRAY_ITEMS = 1000, 4096
+_LIBRARIES = (
+    *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib")),
+    *(f"{Path(file).parent}/" for file in (torch.__file__, __file__)),  # torch may be on PYTHONPATH
+)
 _END = (object(),)
+_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+
+Found = dict[int, tuple[str, Any]]
+"""Objects with their paths, by id."""
+
+
+def is_library(path: str) -> bool:
+    return path.startswith((*_LIBRARIES, "<")) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 def _is_users(module: Any) -> bool:
-    path = vars(module).get("__file__") if isinstance(module, types.ModuleType) else None
-    return isinstance(path, str) and path.startswith("/") and not path.startswith(_LIBRARIES)
+    path = vars(module).get("__file__") if issubclass(type(module), types.ModuleType) else None
+    if not isinstance(path, str):
+        return module is sys.modules["__main__"]
+    return module is sys.modules["__main__"] or (path.startswith("/") and not is_library(path))
 
 
-def _children(value: Any) -> Iterator[tuple[Any, Any]]:
-    if isinstance(value, dict):
-        yield from ((key, item) for key, item in list(value.items()) if not str(key).startswith("__"))
-    elif isinstance(value, (list, tuple, deque)):
+def _find_sort(kind: type) -> str:
+    """Return how objects of a class are searched; "" if they are not."""
+    package = str(kind.__module__).partition(".")[0]
+    if issubclass(kind, (torch.Tensor, torch.Generator, random.Random, itertools.count)):
+        return "" if issubclass(kind, random.SystemRandom) else "value"
+    if package == "numpy" and kind.__name__ in ("Generator", "RandomState", "ndarray"):
+        return "value"
+    if issubclass(kind, _CONTAINERS):
+        return "container"
+    if issubclass(kind, (tuple, type, types.FunctionType, types.MethodType, functools.partial)):
+        return "holder"
+    plain = issubclass(kind, (torch.nn.Module, torch.optim.Optimizer, types.SimpleNamespace))
+    return "object" if plain or package == "argparse" or _is_users(sys.modules.get(kind.__module__)) else ""
+
+
+_sort: Callable[[type], str] = functools.lru_cache(4096)(_find_sort)
+
+
+def _children(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
+    """Yield what an object leads to. Under the key None is what belongs to the object itself."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        yield from ((key, item) for key, item in list(dict.items(value)) if not _is_hidden(key, item))
+    elif issubclass(kind, (list, tuple, deque)):
         yield from enumerate(list(value))
-    elif isinstance(value, types.CellType):
-        yield from enumerate(gc.get_referents(value))
-    elif isinstance(value, types.FunctionType) and _is_users(sys.modules.get(value.__module__)):
-        yield from zip(value.__code__.co_freevars, value.__closure__ or ())
+    elif kind is types.CellType:
+        yield from ((None, one) for one in gc.get_referents(value))
+    elif kind is types.MethodType:
+        yield from ((None, value.__self__), (None, value.__func__))
+    elif kind is functools.partial:
+        yield from ((None, value.func), (None, value.args), (None, value.keywords))
+    elif kind is types.FunctionType:
+        if _is_users(sys.modules.get(value.__module__)):
+            yield from zip(value.__code__.co_freevars, value.__closure__ or ())
+            yield from (("defaults", value.__defaults__), (None, vars(value)))
+    elif issubclass(kind, type):
+        if _is_users(sys.modules.get(value.__module__)):
+            yield from ((None, one) for one in (*gc.get_referents(vars(value)), *value.__bases__))
+    elif _sort(kind) == "object":
+        yield from ((None, getattr(value, "__dict__", None)), (None, kind))
+        if issubclass(kind, torch.nn.Module) and id(value) not in known:  # so its buffers are not journaled
+            yield from list(vars(value).get("_buffers", {}).items())
 
 
-def find_state(modules: Sequence[Any]) -> dict[int, tuple[str, Any]]:
-    """Return the mutable objects that the models and the user's globals lead to, with their paths, by id."""
-    todo = deque((type(module).__name__, module) for module in modules)
-    todo += ((name, vars(module)) for name, module in list(sys.modules.items()) if _is_users(module))
-    seen, found = set(), {}
+def _is_hidden(key: Any, item: Any) -> bool:
+    """Tell whether an entry is Python's own, is journaled in another way, or is a module's unused part."""
+    if type(key) is not str:
+        return isinstance(key, torch.Tensor)  # an optimizer's state
+    return (
+        key.startswith("__") or key in ("_buffers", "_parameters") or (key in _OF_EVERY_MODULE and not item)
+    )
+
+
+def find_state(roots: Iterable[tuple[str, Any]], modules: Container[int], seen: Container[int] = ()) -> Found:
+    """Return the objects that the roots lead to, except those in `seen`. `modules` are the journaled ones."""
+    todo = deque(roots)
+    found: Found = {}
     while todo:
         path, value = todo.popleft()
-        if id(value) in seen:
+        if not _sort(type(value)) or id(value) in found or id(value) in seen:
             continue
-        seen.add(id(value))
-        kind = type(value)
-        if issubclass(kind, (torch.Tensor, torch.Generator, random.Random)) or _is_numpy_generator(kind):
-            found[id(value)] = path, value
-        elif issubclass(kind, torch.nn.Module) or _is_users(sys.modules.get(kind.__module__)):
-            todo.append((path, getattr(value, "__dict__", None)))
-        if issubclass(kind, (*_CONTAINERS, tuple, types.FunctionType)):
-            if isinstance(value, (dict, list, set, deque, tuple)) and len(value) > _MOST_ITEMS:
-                continue
-            if isinstance(value, _CONTAINERS):
-                found[id(value)] = path, value
-            todo += ((f"{path}.{key}", item) for key, item in _children(value) if key != "_buffers")
+        found[id(value)] = path, value
+        if not _is_large(value):
+            children = (one for one in _children(value, modules) if type(one[1]) not in SCALARS)
+            todo += ((path if key is None else f"{path}.{key}", item) for key, item in children)
     return found
 
 
-def _is_numpy_generator(kind: type) -> bool:
-    return kind.__name__ == "Generator" and kind.__module__.startswith("numpy.")
+def users_globals() -> list[tuple[str, Any]]:
+    return [(name, vars(module)) for name, module in list(sys.modules.items()) if _is_users(module)]
+
+
+def is_users_object(value: Any) -> bool:
+    kind = type(value)
+    users = _sort(kind) == "object" and _is_users(sys.modules.get(kind.__module__))
+    return users and hasattr(value, "__dict__")
+
+
+def _is_large(value: Any) -> bool:
+    return issubclass(type(value), (dict, list, set, deque, tuple)) and len(value) > _MOST_ITEMS
 
 
 def _version(value: Any) -> Any:
+    """Return something that changes with an object which is not read item by item."""
     if isinstance(value, torch.Tensor):
-        return None if marks.level_of(value) or value.is_inference() else value._version
+        if marks.role_of(value) or value.is_inference():
+            return None
+        # Writes through `.data` have no version.
+        small = (
+            value.is_cpu and marks.is_plain(value) and 0 < value.numel() <= 1 and not marks.level_of(value)
+        )
+        return value._version, id(marks.storage_of(value)), small and marks.checksum(value)
     if isinstance(value, torch.Generator):
         return marks.checksum(value.get_state())
-    return value.getstate() if isinstance(value, random.Random) else str(value.bit_generator.state)
+    if isinstance(value, random.Random):
+        return value.getstate()
+    if isinstance(value, (dict, list, set, deque)):
+        return len(value)
+    if hasattr(value, "tobytes"):
+        return value.flat[:_MOST_ARRAY_ITEMS].tobytes()
+    if hasattr(value, "get_state"):
+        return [one.tobytes() if hasattr(one, "tobytes") else one for one in value.get_state()]
+    return str(value.bit_generator.state if hasattr(value, "bit_generator") else value)
 
 
-class StateWatch:
-    """Compares objects before and after a region. One call of `gc.get_referents` reads all containers."""
+def _identical(old: Collection[Any], new: Collection[Any]) -> bool:
+    return len(old) == len(new) and all(map(operator.is_, old, new))
 
-    def __init__(self, found: Sequence[tuple[str, Any]] = ()) -> None:
-        self._paths = [path for path, value in found if isinstance(value, _CONTAINERS)]
-        self._containers = [one for _, v in found if isinstance(v, _CONTAINERS) for one in (v, _END)]
-        self._others = [(path, value) for path, value in found if not isinstance(value, _CONTAINERS)]
+
+class _Group:
+    """Objects that are read together. One call of `gc.get_referents` reads all containers."""
+
+    def __init__(self, found: Iterable[tuple[str, Any]]) -> None:
+        self._paths: list[str] = []
+        self._containers: list[Any] = []
+        self._others: list[tuple[str, Any]] = []
+        for path, value in found:
+            sort = _sort(type(value))
+            if sort == "container" and not _is_large(value):
+                self._paths.append(path)
+                self._containers += value, _END
+            elif sort in ("container", "value") and not (torch.is_tensor(value) and marks.role_of(value)):
+                self._others.append((path, value))
 
     def read(self) -> tuple[list[Any], list[Any]]:
         return gc.get_referents(*self._containers), [_version(value) for _, value in self._others]
 
     def changed_since(self, before: tuple[list[Any], list[Any]]) -> str:
-        """Return the path of an object that has changed since `read` returned `before`, or ""."""
         items, versions = self.read()
-        for (path, _), old, new in zip(self._others, before[1], versions):
-            if old != new:
-                return path
-        if len(items) == len(before[0]) and all(map(operator.is_, items, before[0])):
+        if versions != before[1]:
+            return next(one[0] for one, old, new in zip(self._others, before[1], versions) if old != new)
+        if _identical(items, before[0]):
             return ""
         first = next(at for at, (old, new) in enumerate(zip(before[0], items)) if old is not new)
-        return self._paths[sum(item is _END[0] for item in items[:first])]
+        at = sum(item is _END[0] for item in items[:first])
+        container = self._containers[2 * at]
+        pairs = list(container.items()) if isinstance(container, dict) else []
+        keys = [key for key, item in pairs if item is items[first]]
+        return f"{self._paths[at]}.{keys[0]}" if len(keys) == 1 else self._paths[at]
+
+
+class WatchReading(NamedTuple):
+    """The watched state before a region."""
+
+    groups: list[tuple[_Group, Any]]
+    attributes: list[dict[str, Any]]
+    attribute_values: list[Any]
+
+
+class StateWatch:
+    """Compares objects before and after a region.
+
+    It holds only long-lived ones. Newer ones, which the user's own modules, objects and globals lead to, are
+    searched before each region: to hold them would keep activations alive.
+    """
+
+    def __init__(self, modules: Sequence[Any] = (), found: Found | None = None) -> None:
+        self.found = found or {}
+        self._modules = {id(one) for one in modules}
+        self._attributes = [vars(one) for one in modules]
+        apart = set(map(id, self._attributes))
+        self._group = _Group(one for key, one in self.found.items() if key not in apart)
+        self._values = _Group(one for one in self.found.values() if _sort(type(one[1])) == "value")
+        owners = [(path, vars(value)) for path, value in self.found.values() if is_users_object(value)]
+        self._owners = owners + users_globals() if found else []
+
+    def read(self, *, users_code: bool = True) -> WatchReading:
+        """Without `users_code` only values are read: an array may share memory with the weights."""
+        if not users_code:
+            return WatchReading([(self._values, self._values.read())], [], [])
+        found = self.found
+        roots = [
+            (f"{path}.{key}", item)
+            for path, owner in self._owners
+            for key, item in list(owner.items())
+            if id(item) not in found and _sort(type(item)) and not _is_hidden(key, item)
+        ]
+        newer = _Group(find_state(roots, self._modules, found).values())
+        groups = [(one, one.read()) for one in (self._group, newer)]
+        return WatchReading(
+            groups, list(map(dict.copy, self._attributes)), gc.get_referents(*self._attributes)
+        )
+
+    def changed_since(self, before: WatchReading) -> str:
+        """Return the path of an object that has changed, or "". The modules' attributes don't count."""
+        return next(filter(None, (group.changed_since(reading) for group, reading in before.groups)), "")
+
+    def assigned_since(self, before: WatchReading) -> dict[tuple[int, str], Any]:
+        """Return the modules' attributes that have changed, by position and name. `ABSENT` if deleted."""
+        assigned: dict[tuple[int, str], Any] = {}
+        if not before.attributes or _identical(before.attribute_values, gc.get_referents(*self._attributes)):
+            return assigned
+        for at, (old, new) in enumerate(zip(before.attributes, self._attributes)):
+            if not _identical(old.values(), new.values()):
+                values = ((name, new.get(name, ABSENT)) for name in {**old, **new})
+                assigned.update({(at, name): one for name, one in values if old.get(name, ABSENT) is not one})
+        return assigned

@@ -1,49 +1,171 @@
-"""A rank of a real DDP training is killed. The replay is bit-identical, or is refused with its reason."""
+"""A rank of a real training is killed. The replay is bit-identical, or the job rolls back with its reason."""
 
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-REFUSED = 86
+HERE, REFUSED = Path(__file__).parent, 86
 
 
-def trial(folder, *words):
-    command = [sys.executable, Path(__file__).with_name("trial.py"), folder, *words]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout), done.stderr
+@pytest.fixture(scope="module")
+def trials():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, HERE / "trial.py"], text=True, **pipes) as server:
+        yield server
+
+
+@pytest.fixture
+def trial(trials, tmp_path):
+    """Run a trial. Whatever its outcome, the job must end with the results of one without the hook."""
+
+    def run(case):
+        print(json.dumps([str(tmp_path), *case.split()]), file=trials.stdin, flush=True)
+        outcome = json.loads(trials.stdout.readline())
+        assert "error" not in outcome, outcome["error"]
+        assert all(len(lines.splitlines()) > 8 for lines in outcome["undisturbed"])
+        assert outcome["losses"] == outcome["undisturbed"]
+        return outcome
+
+    return run
+
+
+def skipped(outcome):
+    """Return the first and the last skipped step, which all ranks must have skipped with all between."""
+    assert "skipped" in outcome, outcome.get("rollback") or outcome["refusals"]
+    steps = outcome["skipped"][0]
+    assert all(one == list(range(steps[0], steps[-1] + 1)) for one in outcome["skipped"])
+    return steps[0], steps[-1]
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 @pytest.mark.parametrize(
     ("case", "first", "last"),
-    [("forward", 5, 15), ("optimizer scaler accumulate", 5, 16), ("forward save", 11, 15)],
+    [
+        ("forward", 5, 15),
+        ("gate", 5, 15),
+        ("optimizer scaler accumulate", 5, 16),
+        ("forward save", 11, 15),
+        ("backward workers numpy", 5, 15),
+        ("backward pretend-cuda lerp large-buffers", 5, 15),
+        ("glue large-buffers own-mode", 5, 15),
+        ("optimizer late-logits", 5, 16),
+        ("forward hsdp", 5, 15),
+        ("forward compile", 5, 15),
+        ("backward trainer.py", 5, 15),
+        ("optimizer lightning_module.py", 5, 16),
+        # The survivor is rescued when it has written its averages, or its weights, for the next step.
+        ("optimizer lerp", 5, 16),
+        ("optimizer mul-add", 5, 16),
+        ("optimizer swa", 5, 16),
+        ("optimizer swa-foreach", 5, 16),
+        ("optimizer clamp", 5, 16),
+        slow("forward compiled-loss", 5, 15),
+    ],
 )
-def test_losses_metrics_and_weights_equal_an_undisturbed_run(tmp_path, case, first, last):
-    outcome, errors = trial(tmp_path, *case.split())
-    assert outcome.get("statuses") == [0, 0], (outcome, errors)
-    assert outcome["losses"] == outcome["undisturbed"]
+def test_losses_metrics_and_weights_equal_an_undisturbed_run(trial, case, first, last):
+    outcome = trial(case)
+    assert skipped(outcome) == (first, last)
     assert all("final" in lines for lines in outcome["losses"])
-    assert outcome["skipped"] == [list(range(first, last + 1))] * 2
+
+
+@pytest.mark.parametrize("seed", [seed if seed < 4 else slow(seed) for seed in range(100)])
+def test_a_death_at_a_random_moment(trial, seed):
+    habits = ["", "scaler accumulate", "mul-add late-logits", "swa"][seed % 4]
+    first, last = skipped(trial(f"{seed} {habits}"))
+    assert first == 5
+    assert last >= 7
+
+
+def line_of(script, code):
+    (number,) = (n for n, line in enumerate((HERE / script).read_text().splitlines(), 1) if code in line)
+    return f"{script}:{number})"
+
+
+CALL, STEP = "logits = model(batch)", "scaler.step(optimizer)"
 
 
 @pytest.mark.parametrize(
-    ("habit", "reason"), [("list", "forward changes __main__.seen"), ("average", "a large running value")]
+    ("habit", "reason", "code"),
+    [
+        ("list", "forward changes __main__.seen", CALL),
+        ("global", "forward changes __main__.calls", CALL),
+        ("class-counter", "forward changes Classifier.instances_called", CALL),
+        ("tickets", "forward changes __main__.tickets", CALL),
+        ("new-dict", "forward changes Classifier.sums", CALL),
+        ("generator", "forward changes __main__.generator", CALL),
+        ("changes-batch", "forward changes __main__.batch.scale", CALL),
+        ("keeps-activation", "forward changes Classifier.last", CALL),
+        ("renorm", "forward changes the weights", CALL),
+        ("unpicklable", "the result of forward can't be journaled", CALL),
+        ("late-gradient", "a gradient after the optimizer's step", "weight.grad.norm()"),
+        ("new-average", "reads a large result", "averages[at] = "),
+        ("replace-data", "replaces the `.data` of a parameter", STEP),
+        ("noise", "changes the weights outside the optimizer's step", "weight.add_(torch.randn"),
+        ("odd-tensors", "a sparse or quantized tensor", "to_sparse()"),
+        ("sparse", "a gradient is sparse", STEP),
+        ("lbfgs", "LBFGS calls its closure more than once", "optimizer.step(lambda"),
+        slow("compiled-step", "the optimizer's step is called inside a compiled function", "  update()"),
+    ],
 )
-def test_the_plan_names_what_cannot_be_skipped(tmp_path, habit, reason):
-    why = trial(tmp_path, "forward", habit)[0]["rollback"]
+def test_the_plan_names_what_cannot_be_skipped(trial, habit, reason, code):
+    why = trial(f"forward {habit}")["rollback"]
     assert reason in why
-    assert "training.py:" in why
+    assert why.endswith(line_of("training.py", code))
 
 
 @pytest.mark.parametrize(
-    ("habit", "reason"), [("pid", "forward has other inputs"), ("flipped-bit", "damaged")]
+    ("habit", "reason"),
+    [("fsdp", "Linear.weight is sharded over all ranks"), ("zero", "ZeroRedundancyOptimizer shards")],
 )
-def test_a_replay_that_would_be_wrong_is_refused(tmp_path, habit, reason):
-    outcome, errors = trial(tmp_path, "forward", habit)
+def test_a_state_without_a_replica_is_told_in_the_first_step(trial, habit, reason):
+    outcome = trial(f"forward {habit}")
+    assert reason in outcome["rollback"]
+    assert reason in outcome["first_ban"]
+
+
+def test_ranks_that_train_apart_are_no_replicas(trial):
+    assert "no survivor has a replica of parameter 0" in trial("forward unsynchronized")["rollback"]
+
+
+@pytest.mark.parametrize(
+    ("habit", "reason"),
+    [
+        ("clock-features", "step 5 can't be replayed: forward has other inputs"),
+        ("clock-scale", "step 5 can't be replayed: forward has other inputs"),
+        ("census", r"Classifier#\d.token is 1, and was 0 in the first run"),
+        ("flipped-bit", "damaged"),
+    ],
+)
+def test_a_replay_that_would_be_wrong_is_refused(trial, habit, reason):
+    outcome = trial(f"backward {habit}")
     assert REFUSED in outcome["statuses"]
-    assert reason in errors
+    assert re.search(rf"{reason}.*training\.py:\d+", outcome["refusals"][0])
+
+
+BLIND = {
+    "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:29",
+    "error_feedback_compression": "DDP has a communication hook with a state",
+    "free_adversarial_training": r"the gradient of a tensor that is no parameter.*training\.py:25",
+    "numpy_manifold_mixup": r"forward changes __main__\.rng.*mixup\.py:37",
+    "numpy_weight_travel": r"the optimizer's step changes __main__\.view.*travel\.py:28",
+    "stateful_recurrence": r"forward changes StatefulForecaster\.hidden.*recurrence\.py:35",
+}
+"""The reasons for a rollback. The other scripts are replayed."""
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in HERE.glob("blind/*.py")))
+def test_scripts_that_were_written_without_a_look_at_the_hook(trial, name):
+    outcome = trial(f"backward blind/{name}.py")
+    if name in BLIND:
+        assert re.search(BLIND[name], outcome["rollback"])
+    else:
+        assert skipped(outcome) == (5, 15)

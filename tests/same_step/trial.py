@@ -1,117 +1,270 @@
-"""Runs training.py undisturbed, with a death of rank 1, and as a replay; prints the outcome as JSON.
+"""Runs a script with the death of a rank, as a replay, and without the hook; prints the outcome as JSON.
 
     trial.py FOLDER MOMENT HABIT …
+    trial.py                             the same for each line of the input, which has those words as JSON
 
+MOMENT is a key of `MOMENTS`, or a seed. The script is training.py, or the first HABIT if that ends in `.py`.
 A start from step 0 stands in for the restore. Ranks are forks, so that torch is imported once.
 """
 
+import contextlib
+import importlib
 import json
 import os
+import random
 import signal
 import sys
+import threading
+import time
 import traceback
 import types
 from pathlib import Path
 
 import torch
 import torch._dynamo
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from cw_snapshot.same_step import patches
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
 
-FOLDER, MOMENT, HABITS = Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
-SCRIPT, FATAL_STEP, RANK_SECONDS = Path(__file__).with_name("training.py"), 16, 120
+HERE, SETTLE_SECONDS = Path(__file__).parent, 3
+MOMENTS = {
+    "forward": "_call_impl",
+    "backward": "_engine_run_backward",
+    "gate": "mirror",
+    "optimizer": "_watched",
+    "glue": "_journaled",
+}
+"""The function at whose call a rank dies."""
+IMPORTS = {
+    "trainer.py": ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"],
+    "lightning_module.py": ["lightning"],
+    "hsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
+}
+undisturbed = {}
 
 
-def train(out):
-    sys.argv = [str(SCRIPT), str(out), *HABITS]
-    script = sys.modules["__main__"] = types.ModuleType("__main__")
-    script.__file__ = str(SCRIPT)
-    exec(compile(SCRIPT.read_text(), SCRIPT, "exec"), vars(script))  # noqa: S102
+def await_file(path):
+    while not path.exists():
+        time.sleep(0.005)
+    return json.loads(path.read_text())
 
 
-def run_ranks(name, body):
-    (out := FOLDER / name).mkdir()
-    pids = []
-    for rank in range(2):
-        if pid := os.fork():
-            pids.append(pid)
-            continue
-        signal.alarm(RANK_SECONDS)
-        os.environ.update(RANK=str(rank), WORLD_SIZE="2", GLOO_SOCKET_IFNAME="lo")
+def publish(path, value):
+    path.with_suffix(".part").write_text(json.dumps(value))
+    path.with_suffix(".part").rename(path)
+
+
+class Trial:
+    steps, step, rank_seconds = 24, 16, 120
+    """The script's steps, the one of the death, and when a rank that hangs is ended."""
+
+    def __init__(self, folder, moment, *habits):
+        self.folder, self.habits, self.moment = Path(folder), habits, moment
+        named = habits and habits[0].endswith(".py")
+        self.script, self.words = (HERE / habits[0], habits[1:]) if named else (HERE / "training.py", habits)
+        self.world = 4 if "hsdp" in habits else 2
+        self.victim, self.settle = 1, SETTLE_SECONDS
+        if moment not in MOMENTS:
+            dice = random.Random(int(moment))  # noqa: S311
+            self.victim, self.step = dice.randrange(self.world), dice.randint(8, 20)
+            self.share, self.settle = dice.random(), dice.choice([0, SETTLE_SECONDS])
+        for name in (name for habit in habits for name in IMPORTS.get(habit, ())):
+            importlib.import_module(name)
+        if any(one.startswith("compile") for one in habits):  # the first compilation imports for seconds
+            torch.compile(lambda one: one.sin(), backend="aot_eager")(torch.ones(1, requires_grad=True))
+
+    def train(self, out):
+        if "pretend-cuda" in self.habits:
+            importlib.import_module("pretend_cuda").install()
+        sys.argv = [str(self.script), str(out), *self.words]
+        script = sys.modules["__main__"] = types.ModuleType("__main__")
+        script.__file__ = str(self.script)
+        exec(compile(self.script.read_text(), self.script, "exec"), vars(script))  # noqa: S102
+        for value in vars(script).values():  # `os._exit` does not
+            if isinstance(value, type(sys.__stderr__)) and not value.closed:
+                value.flush()
+
+    def start(self, name, body):
+        (out := self.folder / name).mkdir(parents=True)
+        return [os.fork() or self.be_rank(rank, out, body) for rank in range(self.world)]
+
+    def be_rank(self, rank, out, body):
+        os.setpgid(0, 0)
+        signal.alarm(self.rank_seconds)
+        os.dup2(2, 1)
+        place = {"RANK": rank, "WORLD_SIZE": self.world, "LOCAL_RANK": 0, "GLOO_SOCKET_IFNAME": "lo"}
+        os.environ.update({name: str(value) for name, value in place.items()})
         init = torch.distributed.init_process_group
-        place = {"init_method": f"file://{out}/store", "rank": rank, "world_size": 2}
-        torch.distributed.init_process_group = lambda backend: init(backend, **place)  # noqa: B023
+        store = {"init_method": f"file://{out}/store", "rank": rank, "world_size": self.world}
+        torch.distributed.init_process_group = lambda backend, **_: init(backend, **store)
+        torch.distributed.destroy_process_group = lambda: None
         try:
             body(rank, out)
-            if name != "death":
-                torch.distributed.barrier()
+            torch.distributed.barrier()
         except BaseException:
             traceback.print_exc()
             os._exit(1)
         os._exit(0)
-    return [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
 
+    def finish(self, pids):
+        """Return the ranks' exit statuses. Their loaders' workers are ended too."""
+        statuses = []
+        for pid in pids:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
+            statuses.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        return statuses
 
-def die_or_survive(rank, out):
-    hook = patches.install()
+    def doom(self, hook):
+        """Die at a call of the fatal step. A seed picks it by the number of calls in the step before."""
+        calls, next_step = [0, 0], hook.log.next_step
 
-    def die(*_):
-        if hook.log.step == FATAL_STEP:
-            os.kill(os.getpid(), signal.SIGKILL)
+        def on_call(frame, event, _):
+            fatal = hook.log.step >= self.step
+            calls[fatal] += 1
+            if self.moment in MOMENTS:
+                due = event == "call" and frame.f_code.co_name == MOMENTS[self.moment]
+            else:
+                due = calls[1] >= self.share * calls[0]
+            if fatal and due:
+                os.kill(os.getpid(), signal.SIGKILL)
 
-    if rank == 1 and MOMENT == "forward":
-        torch.nn.modules.module.register_module_forward_hook(die)
-    elif rank == 1:
-        register_optimizer_step_pre_hook(die)
-    try:
-        train(out)
-    except RuntimeError:  # gloo has seen the death
-        with (
-            (out / "0").open("wb") as own,
-            (out / "1").open("wb") as copy,
-            (out / "state").open("wb") as state,
-        ):
+        def count_from_there():
+            next_step()
+            if hook.log.step == self.step - (self.moment not in MOMENTS):
+                sys.setprofile(on_call)
+
+        hook.log.next_step = count_from_there
+
+    def die_or_survive(self, rank, out):
+        hook, stuck = patches.install(), threading.Event()
+        if rank == self.victim:
+            self.doom(hook)
+            return self.train(out)
+
+        def wait(error):
+            if not (out / "dead").exists():
+                time.sleep(0.05)
+            if not (out / "dead").exists():
+                traceback.print_exception(error)
+            stuck.set()
+            time.sleep(self.rank_seconds)
+
+        patches.await_if_peer_lost = wait
+        threading.Thread(target=self.be_rescued, args=(hook, rank, out, stuck), daemon=True).start()
+        try:
+            self.train(out)
+        except RuntimeError as error:  # gloo has seen the death
+            wait(error)
+        return None
+
+    def be_rescued(self, hook, rank, out, stuck):
+        try:
+            await_file(out / "dead")
+            stuck.wait(self.settle)
             rescue = RankRescue(hook)
-            report = rescue.write_journals(own, copy)
-            (out / "report").write_text(json.dumps(report))
-            if not report["unusable"]:
-                rescue.write_tensors(report["step"], state)
+            with (out / f"own.{rank}").open("wb") as own, (out / f"copy.{rank}").open("wb") as copy:
+                publish(out / f"report-{rank}", rescue.write_journals(own, copy))
+            if (plan := await_file(out / "plan")) and rank in plan["donors"]:
+                with (out / f"state.{rank}").open("wb") as state:
+                    rescue.write_tensors(plan["target"], state)
+        except BaseException:
+            traceback.print_exc()
+            publish(out / f"report-{rank}", None)
+            os._exit(1)
+        os._exit(0)
+
+    def replay(self, rank, out):
+        hook, plan, computed = patches.install(), self.plan, set()
+        donors = {plan["groups"][donor]: donor for donor in plan["donors"]}
+        files = {group: self.folder / f"death/state.{donors[group]}" for group in needed_groups(plan, rank)}
+        hook.replay = replay = RankReplay(
+            1,
+            (plan["start"], plan["target"]),
+            plan["sources"].get(str(plan["groups"][rank]), []),
+            (self.folder / "death" / self.journals[rank]).open("rb"),
+            {group: file.open("rb") for group, file in files.items()},
+            (out / f"progress.{rank}").open("wb"),
+        )
+        register_optimizer_step_post_hook(lambda *_: computed.add(hook.log.step))
+        self.train(out)
+        assert replay.phase == "proven"
+        (out / f"skipped.{rank}").write_text(json.dumps(sorted(set(range(1, self.steps + 1)) - computed)))
+
+    def read(self, name, file):
+        return [(self.folder / name / f"{file}.{rank}").read_text() for rank in range(self.world)]
+
+    def run_whole(self, name, prepare):
+        statuses = self.finish(self.start(name, lambda _, out: (prepare(), self.train(out))))
+        assert statuses == [0] * self.world, f"the {name} run has failed: {statuses}"
+        return self.read(name, "losses")
+
+    def die_and_plan(self):
+        """Return the reason for a rollback, or ""."""
+        death, pids = self.folder / "death", self.start("death", self.die_or_survive)
+        status = self.finish([pids.pop(self.victim)])
+        self.plan = None
+        try:
+            publish(death / "dead", True)
+            assert status == [-signal.SIGKILL], f"the rank has ended with {status}"
+            reports = [await_file(death / f"report-{one}") for one in range(self.world) if one != self.victim]
+            self.journals = {one["mirrored"]["rank"]: f"copy.{one['own']['rank']}" for one in reports}
+            self.journals |= {one["own"]["rank"]: f"own.{one['own']['rank']}" for one in reports}
+            self.plan = make_plan(reports)
+        except RollbackNeededError as reason:
+            return str(reason)
+        finally:
+            publish(death / "plan", self.plan)
+            statuses = self.finish(pids)
+        assert not any(statuses), f"a rescue has failed: {statuses}"
+        return ""
+
+    def outcome(self):
+        if self.habits not in undisturbed:
+            undisturbed[self.habits] = self.run_whole("plain", lambda: None)
+        outcome = {"undisturbed": undisturbed[self.habits]}
+        if reason := self.die_and_plan():
+            outcome["rollback"] = reason
+        else:
+            if "flipped-bit" in self.habits:
+                data = bytearray((file := self.folder / "death/state.0").read_bytes())
+                data[len(data) // 2] ^= 1
+                file.write_bytes(data)
+            outcome["statuses"] = self.finish(self.start("replay", self.replay))
+            if not any(outcome["statuses"]):
+                skipped = [json.loads(text) for text in self.read("replay", "skipped")]
+                return {**outcome, "losses": self.read("replay", "losses"), "skipped": skipped}
+            lines = [
+                json.loads(line) for text in self.read("replay", "progress") for line in text.splitlines()
+            ]
+            outcome["refusals"] = [line["why"] for line in lines if line["phase"] == "refused"]
+        outcome["losses"] = self.run_whole("rollback", self.install_and_note_ban)
+        return {**outcome, "first_ban": (self.folder / "rollback/ban").read_text()}
+
+    def install_and_note_ban(self):
+        log = patches.install().log
+        next_step, file = log.next_step, self.folder / "rollback/ban"
+
+        def note_ban():
+            if log.step == 1:
+                file.write_text(log.ban)
+            next_step()
+
+        file.touch()
+        log.next_step = note_ban
 
 
-def replay(rank, out):
-    hook, state, computed = patches.install(), (FOLDER / "death/state").open("rb"), set()
-    journal = (FOLDER / "death" / str(rank)).open("rb")
-    sources, steps = plan["sources"].get(str(plan["groups"][rank]), []), (plan["start"], plan["target"])
-    tensors, progress = dict.fromkeys(needed_groups(plan, rank), state), (out / f"progress.{rank}").open("wb")
-    hook.replay = replay = RankReplay(1, steps, sources, journal, tensors, progress)
-    register_optimizer_step_pre_hook(lambda *_: computed.add(hook.log.step))
-    train(out)
-    assert replay.phase == "proven"
-    (out / f"skipped.{rank}").write_text(json.dumps(sorted(set(range(1, 25)) - computed)))
-
-
-def read(name, file):
-    return [(FOLDER / name / f"{file}.{rank}").read_text() for rank in range(2)]
-
-
-torch.set_num_threads(1)
-assert run_ranks("death", die_or_survive) == [0, -signal.SIGKILL]
-try:
-    plan = make_plan([json.loads((FOLDER / "death/report").read_text())])
-except RollbackNeededError as reason:
-    print(json.dumps({"rollback": str(reason)}))
-    sys.exit()
-if "flipped-bit" in HABITS:
-    data = bytearray((FOLDER / "death/state").read_bytes())
-    data[len(data) // 2] ^= 1
-    (FOLDER / "death/state").write_bytes(data)
-outcome = {"statuses": run_ranks("replay", replay)}
-if outcome["statuses"] == [0, 0]:
-    assert run_ranks("plain", lambda _, out: train(out)) == [0, 0]
-    outcome |= {"losses": read("replay", "losses"), "undisturbed": read("plain", "losses")}
-    outcome["skipped"] = [json.loads(text) for text in read("replay", "skipped")]
-print(json.dumps(outcome))
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    if sys.argv[1:]:
+        print(json.dumps(Trial(*sys.argv[1:]).outcome()))
+    else:
+        for line in sys.stdin:
+            try:
+                print(json.dumps(Trial(*json.loads(line)).outcome()), flush=True)
+            except Exception:
+                print(json.dumps({"error": traceback.format_exc()}), flush=True)

@@ -1,0 +1,113 @@
+"""Reads tensors on any device, and waits for a GPU as seldom as possible. All that is special to CUDA."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+
+from . import marks
+
+_ROW_WORDS = 1021
+_WHOLE_BYTES = 1 << 16
+
+
+def on_host(tensor: Any) -> bool:
+    return bool(tensor.is_cpu)
+
+
+class _QueuedCopy:
+    """A tensor's bytes, or their checksum, on the way from a GPU. Pickling or comparing it waits for them."""
+
+    def __init__(self, tensor: Any, *, summed: bool) -> None:
+        self._copy, self._summed = tensor.detach().to("cpu", non_blocking=True, copy=True), summed
+        self._done = torch.cuda.current_stream(tensor.device).record_event()
+
+    def _value(self) -> Any:
+        self._done.synchronize()
+        return marks.checksum(self._copy) if self._summed else bytes(marks.bytes_of(self._copy))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        value = self._value()
+        return type(value), (value,)
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self._value() == other)
+
+
+def has_arrived(note: Any) -> bool:
+    """Tell whether a note can be pickled at once. A copy behind a hanging collective never arrives."""
+    if isinstance(note, _QueuedCopy):
+        return bool(note._done.query())
+    return not isinstance(note, (list, tuple)) or all(map(has_arrived, note))
+
+
+def values_of(tensor: Any) -> Any:
+    """Return a tensor's present bytes, or something that is pickled and compared as they are."""
+    return bytes(marks.bytes_of(tensor)) if on_host(tensor) else _QueuedCopy(tensor, summed=False)
+
+
+def checksum_of(tensor: Any) -> Any:
+    """Return a checksum, in the same way. A large tensor is first summed in rows, where it is."""
+    tensor = marks.local(tensor)
+    if tensor.nbytes > _WHOLE_BYTES:
+        data = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
+        data = data.clone() if data.storage_offset() % 8 else data
+        end = len(data) - len(data) % (8 * _ROW_WORDS)
+        sums = data[:end].view(torch.int64).view(-1, _ROW_WORDS).sum(1)
+        tensor = torch.cat([sums.view(torch.uint8), data[end:]])
+    return zlib.crc32(marks.bytes_of(tensor)) if on_host(tensor) else _QueuedCopy(tensor, summed=True)
+
+
+def gather(rows: Sequence[Any]) -> list[bytes]:
+    """Return the bytes of many small tensors of one dimension, with one copy for each device and type."""
+    groups: dict[tuple[Any, Any], list[int]] = {}
+    for at, row in enumerate(rows):
+        groups.setdefault((row.device, row.dtype), []).append(at)
+    found = [b""] * len(rows)
+    for members in groups.values():
+        data, begin = bytes(marks.bytes_of(torch.cat([rows[at] for at in members]))), 0
+        for at in members:
+            end = begin + rows[at].nbytes
+            found[at], begin = data[begin:end], end
+    return found
+
+
+def _gpus(tensors: Sequence[Any]) -> set[Any]:
+    return {one.device for one in tensors if not on_host(one)} if torch.cuda.is_initialized() else set()
+
+
+def wait_for_streams(tensors: Sequence[Any]) -> None:
+    """Wait for the current streams, so that no write of these is ever queued behind a hanging collective."""
+    for device in _gpus(tensors):
+        torch.cuda.current_stream(device).synchronize()
+
+
+def mark_streams(tensors: Sequence[Any]) -> list[Any]:
+    """Return events that follow all that is queued for these tensors so far."""
+    return [torch.cuda.current_stream(device).record_event() for device in _gpus(tensors)]
+
+
+@contextmanager
+def own_streams(tensors: Sequence[Any], after: Sequence[Any]) -> Iterator[None]:
+    """Work on new streams once the events `after` have passed: the script's may hang in a collective."""
+    for event in after:
+        event.synchronize()
+    with ExitStack() as stack:
+        for device in _gpus(tensors):
+            stack.enter_context(torch.cuda.stream(torch.cuda.Stream(device)))
+        yield
+        wait_for_streams(tensors)
+
+
+def random_states() -> list[bytes]:
+    """Return the state of each GPU's generator, which is on the host. This never initializes CUDA."""
+    states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
+    return [bytes(marks.bytes_of(one)) for one in states]
+
+
+def set_random_states(states: Sequence[bytes]) -> None:
+    torch.cuda.set_rng_state_all([torch.frombuffer(bytearray(one), dtype=torch.uint8) for one in states])

@@ -1,0 +1,25 @@
+"""Which files hold the user's code, whose globals the hook watches."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+ASK = """
+import json, sys, torch
+from cw_snapshot.same_step.watch import is_library
+print(json.dumps([torch.__file__, [path for path in sys.argv[1:] if not is_library(path)]]))
+"""
+
+
+def test_torch_and_installed_packages_are_libraries_wherever_they_are(tmp_path):
+    (tmp_path / "torch").symlink_to(Path(find_spec("torch").origin).parent)
+    libraries = [f"{tmp_path}/torch/optim/adam.py", "/opt/site-packages/a/b.py", "/opt/dist-packages/a.py"]
+    users = [f"{tmp_path}/torch_helpers.py", f"{tmp_path}/train.py"]
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    printed = subprocess.check_output([sys.executable, "-c", ASK, *libraries, *users], env=environment)
+    assert json.loads(printed) == [f"{tmp_path}/torch/__init__.py", users]
