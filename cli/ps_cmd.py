@@ -9,6 +9,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
@@ -90,6 +91,17 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
     ]
 
 
+def _same_step_states(
+    context: CommandContext, jobs: list[ClusterJob], states: dict[str, str]
+) -> dict[str, str]:
+    """Return "ready", or why not, for each running job that was started with --same-step."""
+    if not (asked := [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]):
+        return {}
+    from cw_snapshot.coordinator.cluster.hook_states import readiness
+
+    return {job.id: readiness(job, context.cluster()) for job in asked}
+
+
 @command("ps")
 @settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
@@ -114,6 +126,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         on_nodes.list_again(running - listed)
     known = [_read_again(context, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
+    same_step = _same_step_states(context, cluster_jobs, states)
 
     def text() -> None:
         rows: list[tuple[str, ...]] = [
@@ -135,12 +148,17 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         for job, kept in running:
             for line in start_findings.warnings(job, kept):
                 note(printable(line))
+        for job, state in same_step.items():
+            note(printable(f"same-step recovery of job {job}: {state}"))
 
     context.answer(
         "ps",
         {
             "jobs": [to_json(v) for v in views],
-            "cluster_jobs": [{**asdict(job), "state": states[job.id]} for job in cluster_jobs],
+            "cluster_jobs": [
+                {**asdict(job), "state": states[job.id], "same_step": same_step.get(job.id)}
+                for job in cluster_jobs
+            ],
         },
         text,
     )

@@ -107,7 +107,8 @@ def recover_command(
     """Roll JOB back to its newest snapshot, with spares in place of its dead nodes.
 
     A silent node counts as dead when the scheduler says that it is off, or when the job's lease has run out.
-    Until then nothing is changed. Any machine with the cluster file and the repository can run this.
+    Until then nothing is changed. A job that was run with --same-step then skips to the step of the death.
+    Any machine with the cluster file and the repository can run this.
     """
     with heavy_imports():
         from cw_snapshot.coordinator.policy.jobs.documents import noted_outage
@@ -173,6 +174,13 @@ def _print(report: RecoverReport) -> None:
     for tree in report.trees:
         if tree["from"] != tree["to"]:
             click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
+    if (replay := report.same_step) and replay.steps_lost is None:
+        click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
+    elif replay:
+        skipped = f"{replay.skipped_steps} steps were skipped"
+        click.echo(f"  {replay.steps_lost} steps lost: it goes on after step {replay.step}, and {skipped}")
+        if replay.reason:
+            click.echo(printable(f"  {replay.reason}"))
     click.echo(f"  work to do again: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
     since = _SINCE[report.death_timed_by or "command"]
     if report.death_to_first_step_seconds is not None:

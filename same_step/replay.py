@@ -68,6 +68,11 @@ class RankReplay:
         elif log.step >= self._start:
             self._skip(hook)
 
+    def end_if_late(self, hook: RankHook) -> None:
+        """End a replay whose target the rank has passed by computing. The caller holds `hook.update`."""
+        if self.phase == "waiting" and hook.log.step > self._target:
+            self._end(hook, "computed")
+
     def _skip(self, hook: RankHook) -> None:
         log = hook.log
         log.on_refusal = lambda why: self.enter("refused", why)

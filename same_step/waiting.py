@@ -26,7 +26,11 @@ def await_recovery(why: str) -> None:
             time.sleep(1)
 
 
+def is_lost_peer(error: BaseException) -> bool:
+    return isinstance(error, RuntimeError) and bool(_LOST_PEER.search(str(error)))
+
+
 def await_if_peer_lost(error: BaseException) -> None:
     """Wait for a recovery if `error` says that another rank is gone. The caller then raises it as it is."""
-    if isinstance(error, RuntimeError) and _LOST_PEER.search(str(error)):
+    if is_lost_peer(error):
         await_recovery(f"another rank is gone ({str(error).splitlines()[0][:200]})")

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator import caller_context, slurm_allocation
 from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
+from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration, parse_variables
@@ -57,6 +58,12 @@ _OPTIONS = (
         help="The job uses NVIDIA GPUs: set the environment variables that its snapshots need, unless "
         "already set. See docs/guides/gpu.md.",
     ),
+    click.option(
+        "--same-step",
+        is_flag=True,
+        help="With --nodes: journal the steps of a data-parallel torch job, so that `recover` loses none. "
+        "See docs/guides/same-step.md.",
+    ),
     click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED),
 )
 
@@ -75,6 +82,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         user: str | None,
         pass_env: tuple[str, ...],
         gpu: bool,
+        same_step: bool,
         lease: str | None,
         cmd: tuple[str, ...],
         **others: Any,
@@ -83,6 +91,8 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
+        if same_step and len(others["nodes"] or ()) < 2:
+            raise UsageError(what="--same-step needs replicas on another node; give --nodes with two or more")
         folder = Path()
         if around := caller_context.current:
             user, folder = (
@@ -92,7 +102,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         request = StartRequest(
             job=check_name("job id", job_id),
             command=cmd,
-            labels=parse_labels(labels),
+            labels=parse_labels((*labels, f"{SAME_STEP_LABEL}=on") if same_step else labels),
             nproc_per_node=nproc_per_node,
             user=user,
             folder=absolute(folder),

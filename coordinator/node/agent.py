@@ -319,7 +319,7 @@ class Agent:
         if _user() is not None and request.topic not in topics.FOR_USERS:
             raise NotPermittedError()
         question = json.loads(request.json)
-        if request.topic in ("nic-use", "ranks", "remove"):
+        if request.topic in ("nic-use", "ranks", "remove", "same-step"):
             question["who"] = CALLER.get({})
         answer = topics.answer(request.topic, self._node, self._settings, question)
         return wire.Reply(json=json.dumps(answer))

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages import same_step, topics
 from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, CONTAINER_FLOW
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
@@ -14,7 +14,15 @@ from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
-FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.RANKS, topics.REMOVE, topics.SOCKETS, REPOSITORY)
+FOR_USERS = (
+    topics.CACHE,
+    topics.LISTENERS,
+    topics.RANKS,
+    topics.REMOVE,
+    topics.SOCKETS,
+    REPOSITORY,
+    same_step.STATUS,
+)
 """The kinds of question that an agent also answers when the coordinator acts for a user other than root. The
 coordinator checks that the job belongs to that user; before removing a job's records, the agent checks again.
 """
@@ -119,4 +127,9 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
             topics.LINK_CLOSE: topics.LINK_CLOSE.answered_by(link_probe.close),
         }
         return handlers[topic]
+    if topic.startswith(same_step.STATUS):
+        from cw_snapshot.coordinator.node.same_step.answers import HANDLERS
+
+        if topic in HANDLERS:
+            return HANDLERS[topic]
     raise UnknownTopicError(topic=topic)

@@ -14,12 +14,14 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
@@ -117,6 +119,8 @@ class FailureDetector:
             off = self._powered_off_nodes(job)
         found.raise_agent_errors(job.nodes)
         loss = assess_loss(job, found.seen, found.awake, others, self.broken)
+        if not (loss.trees or job.stopped or job.stop_asked) and wants_same_step(job.labels):
+            loss = replace(loss, trees=refusing_trees(job, self.cluster))
         if not (loss.trees or (migrating and loss.suspects)):
             return NodeLossReport(JobLoss(job, [], []), found, {}, None)
         known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")

@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records import audit
@@ -52,6 +53,7 @@ from cw_snapshot.coordinator.recovery.lost_trees import (
 )
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
+from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -157,14 +159,22 @@ class Recovery:
             self._jobs.require_store(self._job)
             self._recover(self._detector.wait_for_proof(timedelta()))
             return self._report
+        broken: list[RecoverReport] = []
         with audit.action(self._settings, "recover", job=self._job), self._recording:
             with self._jobs.restart_lock(self._job):
                 while True:
-                    with suppress(_JobChangedError):
+                    try:
                         restored = self._recover(self._detect_loss())
                         break
-                    self._report = RecoverReport(self._job, notes=["another command has changed the job"])
+                    except _JobChangedError:
+                        self._report = RecoverReport(self._job, notes=["another command has changed the job"])
+                    except ReplayBrokenError as error:
+                        broken.append(self._report)
+                        self._report = RecoverReport(self._job, notes=[f"a replay was given up: {error}"])
+                        self._report.operation = broken[-1].operation
                     self._timer.report = self._report
+            for earlier in reversed(broken):
+                self._report.add_earlier_try(earlier)
             self._report.notes += self._refusals
             if restored:
                 self._phase("first-step")
@@ -175,6 +185,9 @@ class Recovery:
         """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
         policy repeats them every few seconds.
         """
+        if self._op:  # a replay was given up
+            self._phase("stop")
+            return
         details: dict[str, object] = {"owner": owner_of(job), "snapshot": commit.snapshot}
         details["lost_nodes"] = self._report.lost_nodes
         if (outage := self._request.outage) and outage[0] == job.started:
@@ -261,13 +274,17 @@ class Recovery:
             with self._spares(replacement, found.survey) as spares:
                 self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
-                commit, restored = commits[0], None
+                commit, restored, replay = commits[0], None, None
                 self._note_trees(job, _preferred_nodes(job, commit, nodes), nodes)
                 if not plan_only:
                     running = self._still_running(found.survey)
                     replacement.check_holds()
                     self._begin_operation(job, commit)
                     try:
+                        if wants_same_step(job.labels):
+                            replay = SameStepRecovery(job, self._cluster, list(found.survey.awake))
+                            replay.rescue(running, commit.snapshot, nodes)
+                            self._timer.lap("rescue")
                         self._kill_and_fence(found, running)
                         self._clear_old_stop(found)
                         raise_if_interrupted()
@@ -283,7 +300,24 @@ class Recovery:
                     self._note_running(restored)
                     self._note_lost_lease(job)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
-        return restored
+        return None if replay and self._replay(replay) else restored
+
+    def _replay(self, replay: SameStepRecovery) -> bool:
+        """Bring the restored job to the step at which it was rescued. Return whether it has skipped steps."""
+        self._phase("first-step")
+        self._report.same_step = replay.report
+        try:
+            with self._jobs.lock(self._job):  # a take must not stop ranks that have begun to skip
+                job = self._jobs.find(self._job)
+                assert job is not None
+                replay.hand_over(job)
+        except BusyError:
+            replay.report.reason = "another command has begun to work on the restored job"
+            return False
+        replay.await_proof(job)
+        if skipped := bool(replay.report.skipped_steps):
+            self._timer.time_replay(replay.report, replay.installed_at or time.time())
+        return skipped
 
     @contextmanager
     def _spares(self, replacement: NodeReplacement, survey: NodeSurvey) -> Iterator[dict[str, str]]:

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
+from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from cw_snapshot.storage.format.commit import Commit
 
 
@@ -43,6 +44,15 @@ class RecoverReport:
     causes: dict[str, str] = field(default_factory=dict)
     state: str | None = None
     exit_codes: dict[str, int] = field(default_factory=dict)
+    same_step: SameStepReport | None = None
+
+    def add_earlier_try(self, earlier: RecoverReport) -> None:
+        """Add the nodes that were replaced before a replay was given up."""
+        self.lost_nodes = list(dict.fromkeys([*earlier.lost_nodes, *self.lost_nodes]))
+        self.proofs, self.notes = earlier.proofs | self.proofs, earlier.notes + self.notes
+        self.causes = earlier.causes | {node: why for node, why in self.causes.items() if why != "unfinished"}
+        for tree, before in zip(self.trees, earlier.trees, strict=False):
+            tree["from"] = before["from"]
 
 
 class RecoveryTimer:
@@ -119,6 +129,14 @@ class RecoveryTimer:
     def time_running(self) -> None:
         self.lap("restore")
         self.report.death_to_running_seconds = round(time.time() - self._died, 3)
+
+    def time_replay(self, replay: SameStepReport, installed_at: float) -> None:
+        """Count only the computed steps as done again. The log can't tell: skipped steps print too."""
+        self.lap("replay")
+        report, again = self.report, replay.computed_steps + (replay.steps_lost or 0)
+        share = again / (again + replay.skipped_steps)
+        report.redone_steps, report.redone_seconds = again, round((report.redone_seconds or 0) * share, 1)
+        report.death_to_first_step_seconds = round(installed_at - self._died, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:
         if (last := self._last) is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import asdict, replace
+from datetime import timedelta
 from typing import cast
 
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
@@ -23,6 +24,8 @@ from cw_snapshot.coordinator.node.operations.upload import (
     tree_writer,
     writer_memory,
 )
+from cw_snapshot.coordinator.node.same_step.files import drop_rescues
+from cw_snapshot.coordinator.node.same_step.hooks import before_take
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
@@ -33,6 +36,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     JobRecordJson,
     WriteStatsJson,
 )
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
     PagesResult,
     PauseEndResult,
@@ -153,7 +157,7 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
-        findings = self._filter_findings(node.preflight(facts))
+        findings = self._filter_findings(node.preflight(facts)) + self._same_step_findings(tree)
         if self._settings.trusts(node.container):
             findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
         findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]
@@ -175,6 +179,14 @@ class TakeParticipant(Participant):
         if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
             raise PreflightRefusedError(bad)
         return node, predicted
+
+    def _same_step_findings(self, tree: trees.Tree) -> list[Finding]:
+        if not (self._record and wants_same_step(self._record.labels)):
+            return []
+        found = before_take((member.pid for member in tree.living), plan_only=self._request.plan_only)
+        if not (found or self._request.plan_only):  # what a `recover` has left when it died
+            drop_rescues(self._settings.state_dir, self._request.job, timedelta(hours=1))
+        return found
 
     def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
         """A hook for adding to a tree's size how its GPU memory is copied."""

@@ -1,5 +1,6 @@
 """Sends commands to our NCCL net plugin in a job's process (docs/internals/net-plugin.md). With
-`kind="nccl"`, the functions address libcwnccl.so, our wrapper of NCCL, instead.
+`kind="nccl"`, the functions address libcwnccl.so, our wrapper of NCCL, instead, and with `kind="step"` the
+same-step hook.
 
 Each library listens on an abstract unix socket in the process's network namespace. We find its name through
 the process's descriptors, since the name stays the same after a restore, while pids and namespaces change.
@@ -15,7 +16,7 @@ import re
 import socket
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -99,12 +100,18 @@ def _sockets(pid: int) -> Iterator[str]:
 
 
 def request(
-    pid: int, line: str, patience: timedelta = timedelta(seconds=5), *, kind: str = "net"
+    pid: int,
+    line: str,
+    patience: timedelta = timedelta(seconds=5),
+    *,
+    kind: str = "net",
+    descriptors: Sequence[int] = (),
 ) -> dict[str, Any] | None:
     """Send one command to our NCCL net plugin in a process, and return its answer; None if the process has no
     plugin.
 
     :param patience: time limit for the whole answer.
+    :param descriptors: open files that the process gets with the command.
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
     :raises PluginRefusedError: the plugin refused and gave a reason.
     """
@@ -114,7 +121,7 @@ def request(
     # Use a separate thread, because it stays in the other namespace.
     with ThreadPoolExecutor(1) as other:
         try:
-            answer = other.submit(_exchange, pid, *found, line, patience).result()
+            answer = other.submit(_exchange, pid, *found, line, patience, descriptors).result()
         except OSError as error:
             raise PluginSilentError(pid=pid, why=error.strerror or str(error)) from error
         except ValueError as error:
@@ -139,7 +146,9 @@ def rdma_rails(pid: int) -> tuple[list[str], str] | None:
         raise PluginSilentError(pid=pid, why="its answer does not list its rails") from None
 
 
-def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -> dict[str, Any]:
+def _exchange(
+    pid: int, inode: str, name: str, line: str, patience: timedelta, descriptors: Sequence[int]
+) -> dict[str, Any]:
     namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if os.fstat(namespace).st_ino != Path("/proc/thread-self/ns/net").stat().st_ino:
@@ -159,7 +168,9 @@ def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -
         )
         if not peer or inode not in _sockets(peer):
             raise ValueError(f"another process (pid {peer}, uid {uid}) listens on {name}")
-        connection.sendall(line.encode() + b"\n")
+        data = line.encode() + b"\n"
+        sent = socket.send_fds(connection, [data[:1]], descriptors) if descriptors else 0
+        connection.sendall(data[sent:])
         return parse_answer(_read_line(connection, deadline) or b'{"error": "it closed the connection"}')
 
 

@@ -1,0 +1,30 @@
+"""Asks a job's nodes what its same-step hooks say: for `recover`, `ps` and the status page."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.protocol.messages.same_step import STATUS, HookAnswer, HookQuestion
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
+
+
+def hook_states(job: ClusterJob, cluster: Cluster) -> dict[int, HookAnswer | CwError]:
+    """Return each tree's answer, or why its node gives none."""
+    with cluster.connect(list(dict.fromkeys(job.nodes))) as clients:
+        asked = {t: (clients[node], HookQuestion(job=job.id, tree=t)) for t, node in enumerate(job.nodes)}
+        return ask_each(STATUS, asked, only_reads=True)
+
+
+def readiness(job: ClusterJob, cluster: Cluster) -> str:
+    """Return "ready" if a recovery of the job can skip steps, and otherwise why not."""
+    for tree, state in hook_states(job, cluster).items():
+        why = state.message if isinstance(state, CwError) else state["refusal"] or state["obstacle"]
+        if why:
+            return f"not ready on {job.nodes[tree]}: {why}"
+    return "ready"
+
+
+def refusing_trees(job: ClusterJob, cluster: Cluster) -> list[int]:
+    """Return the trees whose replay has failed. The job then needs a rollback, though all nodes live."""
+    states = hook_states(job, cluster)
+    return [tree for tree, state in states.items() if not isinstance(state, CwError) and state["refusal"]]

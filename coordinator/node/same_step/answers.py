@@ -1,0 +1,182 @@
+"""An agent's answers to the questions of a same-step recovery."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from typing import Any, cast
+
+from cw_snapshot.coordinator.caller_context import ordinary_uid
+from cw_snapshot.coordinator.node.same_step import transfer
+from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues
+from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
+from cw_snapshot.coordinator.protocol.messages import same_step as asked
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, TopicHandler
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+from cw_snapshot.same_step.plan import RescueReport, needed_groups
+from cw_snapshot.snapshot.kernel import tree as trees
+
+_WRITING = timedelta(minutes=30)
+_STOPPING = timedelta(minutes=1)
+_UNDER_WAY = ("skipping", "proving")
+
+
+def _view(settings: Settings, job: str, tree: int, uid: int | None = None) -> JobView:
+    view = user_tree_store(settings.state_dir, tree, uid).find(job)
+    view.require_visible()
+    return view
+
+
+def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
+    with suppress(trees.TreeGoneError):
+        if view.state is JobState.RUNNING:
+            return find_ranks(member.pid for member in trees.find(view.record.root_pid).living)
+    return [], "it does not run"
+
+
+def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
+    if why := next((line["why"] for line in lines if line["phase"] == "refused"), ""):
+        return str(why)[:500]
+    failed = view and view.state is JobState.ENDED and (view.exit_code or view.signal)
+    return (
+        "the job has failed in the replay"
+        if failed and any(one["phase"] in _UNDER_WAY for one in lines)
+        else ""
+    )
+
+
+def status(_node: str, settings: Settings, question: asked.HookQuestion) -> asked.HookAnswer:
+    job, tree = question["job"], question["tree"]
+    view = _view(settings, job, tree, ordinary_uid(question.get("who", {})))
+    ranks, obstacle = _ranks(view)
+    folders, pattern = RescueFolder.all_of(settings.state_dir, job), f"{tree}-{view.record.incarnation}-*"
+    lines = [line for folder in folders for line in folder.progress(pattern).values()]
+    return {
+        "runs": view.state is JobState.RUNNING,
+        "ranks": [one.rank for one in ranks],
+        "step": min((one.step for one in ranks), default=0),
+        "taken_at": min((one.taken_at for one in ranks), default=0),
+        "obstacle": obstacle,
+        "phases": [line["phase"] for line in lines],
+        "first_skipped": max((line["first_skipped"] for line in lines), default=0),
+        "refusal": _refusal(lines, view),
+    }
+
+
+def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> asked.RescueAnswer:
+    """Stop the weights of this node's ranks from changing, and keep their journals."""
+    job = question["job"]
+    answer = asked.RescueAnswer(reports=[], problems=[], kept=[])
+    for earlier in RescueFolder.all_of(settings.state_dir, job):
+        if kept := earlier.plan():
+            answer["kept"].append(
+                {**kept, "files": earlier.names(), "refusal": _settle(settings, job, earlier)}
+            )
+    folder = RescueFolder(settings.state_dir, job, question["number"])
+
+    def one(rank: HookedRank) -> None:
+        try:
+            with (
+                folder.writing(f"journal-{rank.rank}") as own,
+                folder.writing(f"mirror-of-{rank.rank}") as copy,
+            ):
+                report = ask_hook(rank.pid, "rescue", [own, copy], _STOPPING)
+            mirrored = int(report["mirrored"]["rank"])
+            (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored}")
+            answer["reports"].append(cast(RescueReport, report))
+        except (CwError, OSError, KeyError, TypeError, ValueError) as error:
+            answer["problems"].append(f"rank {rank.rank} could not be rescued: {error}")
+
+    for tree in question["trees"]:
+        ranks, obstacle = _ranks(_view(settings, job, tree))
+        answer["problems"] += [] if ranks else [obstacle]
+        with ThreadPoolExecutor(len(ranks) or 1) as threads:
+            list(threads.map(one, ranks))
+    return answer
+
+
+def _settle(settings: Settings, job: str, folder: RescueFolder) -> str:
+    """Return why the replay of an earlier rescue has failed, or "". Forget the progress of a replay that the
+    recovery is about to end, which would then look like a failure.
+    """
+    for path, line in folder.progress("*").items():
+        view = None
+        with suppress(CwError):
+            view = _view(settings, job, int(path.name.split("-")[1]))
+        if why := _refusal([line], view):
+            return why
+        path.unlink()
+    return ""
+
+
+def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.FilesAnswer:
+    """Have one donor of each group on this node write its tensors."""
+    kept = question["kept"]
+    plan, folder = kept["plan"], RescueFolder(settings.state_dir, question["job"], kept["number"])
+    ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
+    usable = set(plan["donors"])
+    donors = {plan["groups"][one.rank]: one for one in ranks if one.rank in usable}
+
+    def one(group: int) -> None:
+        with folder.writing(f"tensors-{group}") as file:
+            ask_hook(donors[group].pid, "tensors", [file], _WRITING, step=plan["target"])
+
+    with ThreadPoolExecutor(len(donors) or 1) as threads:
+        list(threads.map(one, donors))
+    folder.keep_plan(kept)
+    return {"files": folder.names()}
+
+
+def offer(_node: str, settings: Settings, question: asked.OfferQuestion) -> asked.OfferAnswer:
+    folder = RescueFolder(settings.state_dir, question["job"], question["number"])
+    return {"port": transfer.offer(folder, bytes.fromhex(question["key"]))}
+
+
+def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAnswer:
+    folder = RescueFolder(settings.state_dir, question["job"], question["number"])
+    folder.keep_plan(question["kept"])
+    transfer.fetch(folder, bytes.fromhex(question["key"]), question["sources"])
+    return {}
+
+
+def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> NoAnswer:
+    """Give a restored tree's ranks the plan and their files."""
+    tree, number, plan = question["tree"], question["kept"]["number"], question["kept"]["plan"]
+    view = _view(settings, question["job"], tree)
+    folder = RescueFolder(settings.state_dir, question["job"], number)
+    for one in _ranks(view)[0]:
+        journal = f"journal-{one.rank}" if f"journal-{one.rank}" in folder.names() else f"mirror-{one.rank}"
+        groups, progress = (
+            needed_groups(plan, one.rank),
+            f"progress-{tree}-{view.record.incarnation}-{one.rank}",
+        )
+        names = [(journal, "rb"), (progress, "w+b"), *((f"tensors-{group}", "rb") for group in groups)]
+        with ExitStack() as opened:
+            files: list[Any] = [opened.enter_context((folder.path / name).open(mode)) for name, mode in names]
+            sources, steps = (
+                plan["sources"].get(str(plan["groups"][one.rank]), []),
+                [plan["start"], plan["target"]],
+            )
+            ask_hook(one.pid, "replay", files, number=number, steps=steps, sources=sources, groups=groups)
+    return {}
+
+
+def drop(_node: str, settings: Settings, question: JobQuestion) -> NoAnswer:
+    drop_rescues(settings.state_dir, question["job"])
+    return {}
+
+
+HANDLERS: dict[str, TopicHandler[Any, JsonObject]] = {
+    asked.STATUS: asked.STATUS.answered_by(status),
+    asked.RESCUE: asked.RESCUE.answered_by(rescue),
+    asked.SAVE: asked.SAVE.answered_by(save),
+    asked.OFFER: asked.OFFER.answered_by(offer),
+    asked.FETCH: asked.FETCH.answered_by(fetch),
+    asked.REPLAY: asked.REPLAY.answered_by(replay),
+    asked.DROP: asked.DROP.answered_by(drop),
+}

@@ -1,0 +1,84 @@
+"""The folder in which a node keeps one rescue of a job. It outlives the ranks and the `recover` command.
+
+Journals and tensors are the job's pickles: root only copies them. A file has its name only once it is whole.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import IO, Any
+
+from cw_snapshot.coordinator.protocol.messages.same_step import KeptPlan
+from cw_snapshot.coordinator.records.jobs.local import check_name
+
+_NAME = re.compile(r"(journal|mirror|tensors)-\d+")
+_MOST_PROGRESS_BYTES = 1 << 16
+
+
+class RescueFolder:
+    """Has `journal-RANK`, `mirror-RANK` (the copy from another node), `tensors-GROUP`, `plan.json`, and
+    `progress-TREE-INCARNATION-RANK` for each rank that was given the plan.
+    """
+
+    def __init__(self, state_dir: Path, job: str, number: int) -> None:
+        self.path = _of_job(state_dir, job) / str(int(number))
+
+    @classmethod
+    def all_of(cls, state_dir: Path, job: str) -> list[RescueFolder]:
+        return [cls(state_dir, job, int(one.name)) for one in _of_job(state_dir, job).glob("[0-9]*")]
+
+    @contextmanager
+    def writing(self, name: str) -> Iterator[IO[bytes]]:
+        self.path.parents[1].mkdir(mode=0o700, exist_ok=True)
+        self.path.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=self.path) as file:
+            yield file
+            file.flush()
+            (self.path / name).unlink(missing_ok=True)
+            (self.path / name).hardlink_to(file.name)
+
+    def names(self) -> list[str]:
+        return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name))
+
+    def keep_plan(self, kept: KeptPlan) -> None:
+        with self.writing("plan.json") as file:
+            file.write(json.dumps(kept).encode())
+
+    def plan(self) -> KeptPlan | None:
+        with suppress(OSError, ValueError):
+            kept: KeptPlan = json.loads((self.path / "plan.json").read_bytes())
+            return kept
+        return None
+
+    def progress(self, pattern: str) -> dict[Path, dict[str, Any]]:
+        """Return the last line of each progress file whose name matches. A job has written them."""
+        found: dict[Path, dict[str, Any]] = {}
+        for path in self.path.glob(f"progress-{pattern}"):
+            with (
+                suppress(OSError, ValueError, LookupError, TypeError, RecursionError),
+                path.open("rb") as file,
+            ):
+                last = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
+                found[path] = {key: str(last[key]) for key in ("phase", "why")}
+                found[path]["first_skipped"] = int(last["first_skipped"])
+        return found
+
+
+def drop_rescues(state_dir: Path, job: str, older_than: timedelta = timedelta()) -> None:
+    """Delete a job's rescues on this node, unless one was written to within `older_than`."""
+    with suppress(OSError):
+        times = [one.path.stat().st_mtime for one in RescueFolder.all_of(state_dir, job)]
+        if not older_than or time.time() - max(times, default=0) > older_than.total_seconds():
+            shutil.rmtree(_of_job(state_dir, job), ignore_errors=True)
+
+
+def _of_job(state_dir: Path, job: str) -> Path:
+    return state_dir / "same-step" / check_name("job id", job)

@@ -1,0 +1,82 @@
+"""Finds the same-step hooks in a tree's processes, and sends requests to them (same_step/control.py)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import IO, Any
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.network.nccl import plugin_control
+
+REPLAY_CODE = "same-step-replay"
+_PATIENCE = timedelta(seconds=10)
+
+
+@dataclass(frozen=True, slots=True)
+class HookedRank:
+    """A process whose hook has passed an optimizer step."""
+
+    pid: int
+    rank: int
+    step: int
+    obstacle: str
+    replay: str
+    taken_at: int
+
+
+def ask_hook(
+    pid: int, do: str, files: Sequence[IO[bytes]] = (), patience: timedelta = _PATIENCE, **values: Any
+) -> dict[str, Any]:
+    """Send a request to a process's hook. The answer is empty if it has none.
+
+    :raises CwError: it is silent, or refuses.
+    """
+    line, descriptors = json.dumps({"do": do, **values}), [file.fileno() for file in files]
+    return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
+
+
+def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank], str]:
+    """Return the ranks among these processes, and why they are not ready for a recovery, if they are not."""
+    ranks, problems, loaded = [], [], False
+    for pid in pids:
+        try:
+            answer = ask_hook(pid, do)
+            loaded |= bool(answer)
+            if answer.get("rank") is not None:
+                rank, step, taken_at = (int(answer[key]) for key in ("rank", "step", "taken_at"))
+                ranks.append(
+                    HookedRank(pid, rank, step, str(answer["obstacle"]), str(answer["replay"]), taken_at)
+                )
+            elif answer.get("obstacle"):
+                problems.append(str(answer["obstacle"]))
+        except (CwError, KeyError, TypeError, ValueError):
+            problems.append(f"process {pid} does not answer")
+    problems[:0] = [f"rank {one.rank}: {one.obstacle}" for one in ranks if one.obstacle]
+    if not ranks and loaded:
+        problems.append("no rank has made an optimizer step in a process group of two or more yet")
+    elif not ranks:
+        problems.append(
+            "no process has imported torch with the hook, which needs Python 3.9 and its PYTHONPATH"
+        )
+    return ranks, problems[0][:500] if problems else ""
+
+
+def before_take(pids: Iterable[int], *, plan_only: bool) -> list[Finding]:
+    """Let the hooks trim their journals. Refuse while a replay is not proven: its state may be wrong."""
+    ranks, _ = find_ranks(pids, "status" if plan_only else "take")
+    fix = "try again when `cw-snapshot recover` has ended. If none runs, run it"
+    return [
+        Finding(
+            REPLAY_CODE,
+            Severity.REFUSAL,
+            "the job's replay is not proven yet",
+            f"rank {one.rank} is {one.replay}",
+            fix,
+        )
+        for one in ranks
+        if one.replay
+    ][:1]

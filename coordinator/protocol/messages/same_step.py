@@ -1,0 +1,101 @@
+"""The questions of a same-step recovery (docs/internals/same-step.md), in the order in which it asks them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NotRequired, TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
+from cw_snapshot.same_step.plan import ReplayPlan, RescueReport
+
+LABEL = "same-step"
+"""A job whose label of this name is `on` gets the hook. Snapshots and restores keep labels."""
+
+
+def wants_same_step(labels: Mapping[str, str]) -> bool:
+    return labels.get(LABEL) == "on"
+
+
+class HookQuestion(TreeQuestion):
+    who: NotRequired[Mapping[str, Any]]
+    """The caller. The agent sets this."""
+
+
+class HookAnswer(TypedDict):
+    """What the hooks of one tree say."""
+
+    runs: bool
+    ranks: list[int]
+    step: int
+    """The lowest step that its ranks have finished."""
+    taken_at: int
+    obstacle: str
+    """Why a recovery would be a rollback; empty if the tree is ready."""
+    phases: list[str]
+    """Those of its ranks in the replay of this incarnation; empty if it had none."""
+    first_skipped: int
+    refusal: str
+
+
+class RescueQuestion(JobQuestion):
+    number: int
+    """Names this rescue, and the plan that is made of it."""
+    trees: list[int]
+    """The trees that run here."""
+
+
+class KeptPlan(TypedDict):
+    number: int
+    snapshot: str
+    """The newest snapshot when it was made. After a later one, it is outdated."""
+    plan: ReplayPlan
+
+
+class KeptRescue(KeptPlan):
+    files: list[str]
+    refusal: str
+
+
+class RescueAnswer(TypedDict):
+    reports: list[RescueReport]
+    problems: list[str]
+    kept: list[KeptRescue]
+    """The earlier rescues that this node has files of."""
+
+
+class SaveQuestion(JobQuestion):
+    kept: KeptPlan
+    trees: list[int]
+
+
+class FilesAnswer(TypedDict):
+    files: list[str]
+
+
+class OfferQuestion(JobQuestion):
+    number: int
+    key: str
+    """Hexadecimal. It authenticates and encrypts the connections between agents."""
+
+
+class OfferAnswer(TypedDict):
+    port: int
+
+
+class FetchQuestion(OfferQuestion):
+    kept: KeptPlan
+    sources: dict[str, tuple[str, int]]
+    """The host and port that offer each file."""
+
+
+class ReplayQuestion(TreeQuestion):
+    kept: KeptPlan
+
+
+STATUS = Topic[HookQuestion, HookAnswer]("same-step")
+RESCUE = Topic[RescueQuestion, RescueAnswer]("same-step-rescue")
+SAVE = Topic[SaveQuestion, FilesAnswer]("same-step-save")
+OFFER = Topic[OfferQuestion, OfferAnswer]("same-step-offer")
+FETCH = Topic[FetchQuestion, NoAnswer]("same-step-fetch")
+REPLAY = Topic[ReplayQuestion, NoAnswer]("same-step-replay")
+DROP = Topic[JobQuestion, NoAnswer]("same-step-drop")

@@ -1,0 +1,138 @@
+"""The hook's control socket, on which the node's agent asks for a rank's state, a rescue or a replay.
+
+A request is one line of JSON, and so is its answer. Files come as descriptors, so a rank needs no access to
+the agent's folders.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import struct
+import sys
+import threading
+from contextlib import ExitStack, suppress
+from typing import IO, TYPE_CHECKING, Any
+
+from .plan import UNWATCHED_STEPS
+from .waiting import await_if_peer_lost, is_lost_peer
+
+if TYPE_CHECKING:
+    from .hook import RankHook
+
+_MOST_FILES = 250
+_UCRED = struct.Struct("iII")
+
+
+def start() -> None:
+    """Patch torch and listen. If the hook does not fit this torch, the job runs without it, and says why."""
+    try:
+        from .patches import install
+
+        control = RankControl(install())
+    except Exception as error:
+        control = RankControl(None, f"the hook does not work with this torch: {error!r}")
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener.bind(f"\0cwsnap-step-{int.from_bytes(os.urandom(7), 'little')}")
+    listener.listen()
+    os.register_at_fork(after_in_child=listener.close)
+    threading.Thread(target=control.serve, args=[listener], name="cw-same-step", daemon=True).start()
+    report = sys.excepthook
+
+    def before_exit(kind: Any, error: BaseException, trace: Any) -> None:
+        await_if_peer_lost(error)
+        report(kind, error, trace)
+        if control.hook and control.phase in ("skipping", "proving") and not is_lost_peer(error):
+            control.hook.log.refuse(f"the script has raised {error!r}")
+
+    sys.excepthook = before_exit
+
+
+class RankControl:
+    """Answers the requests for one process, one at a time."""
+
+    def __init__(self, hook: RankHook | None, fault: str = "") -> None:
+        self.hook, self._fault = hook, fault
+        self._rescue: Any = None
+        self._taken_at = 0
+
+    @property
+    def phase(self) -> str:
+        replay = self.hook.replay if self.hook else None
+        return replay.phase if replay else ""
+
+    def serve(self, listener: socket.socket) -> None:
+        while True:
+            link, _ = listener.accept()
+            with suppress(OSError), link:
+                _, uid, _ = _UCRED.unpack(link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+                if uid in (0, os.geteuid()):  # anybody can connect, and a plan brings pickles
+                    link.sendall(json.dumps(self._answer(link)).encode() + b"\n")
+
+    def _answer(self, link: socket.socket) -> Any:
+        line, descriptors, _, _ = socket.recv_fds(link, 1 << 16, _MOST_FILES, socket.MSG_CMSG_CLOEXEC)
+        with ExitStack() as opened:
+            files = [opened.enter_context(os.fdopen(one, "r+b")) for one in descriptors]
+            while not line.endswith(b"\n") and (more := link.recv(1 << 16)):
+                line += more
+            try:
+                request = json.loads(line)
+                answer = getattr(self, "on_" + request.pop("do"))(files, **request)
+                if request.get("number"):  # a replay closes its files itself
+                    opened.pop_all()
+            except Exception as error:
+                return {"error": str(error) or repr(error)}
+        return answer
+
+    def on_status(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+        hook = self.hook
+        if hook is None or hook.gate is None:
+            return {"rank": None, "obstacle": hook.ban if hook else self._fault}
+        step, stops = hook.log.step - 1, list(hook.gate.own.stops)
+        # One stop only costs the steps up to it. A row of them up to now leaves nothing to skip.
+        in_a_row = len(stops) > 2 and stops[-3][0] >= max(step - 5, UNWATCHED_STEPS)
+        return {
+            "rank": hook.gate.own.rank,
+            "step": step,
+            "obstacle": hook.ban or (f"every step: {stops[-1][1]}" if in_a_row else ""),
+            "replay": self.phase,
+            "taken_at": self._taken_at,
+        }
+
+    def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
+        """Drop the records from before the last take. This one may still fail."""
+        if (hook := self.hook) and hook.gate:
+            if self.phase == "waiting" and hook.update.acquire(timeout=1):
+                if hook.replay:
+                    hook.replay.end_if_late(hook)  # a plan that has not reached all ranks is never voted in
+                hook.update.release()
+            if not self.phase:
+                hook.gate.own.needed_from = hook.gate.mirrored.needed_from = self._taken_at
+                self._taken_at = hook.log.step - 1
+        return self.on_status(files)
+
+    def on_rescue(self, files: list[IO[bytes]]) -> Any:
+        from .rescue import RankRescue
+
+        assert self.hook is not None
+        self._rescue = self._rescue or RankRescue(self.hook)
+        return self._rescue.write_journals(*files)
+
+    def on_tensors(self, files: list[IO[bytes]], step: int) -> dict[str, Any]:
+        self._rescue.write_tensors(step, *files)
+        return {}
+
+    def on_replay(
+        self, files: list[IO[bytes]], number: int, steps: list[int], sources: list[int], groups: list[int]
+    ) -> dict[str, Any]:
+        from .replay import RankReplay
+
+        if self.hook is None or self.hook.replay:
+            raise ValueError("it has a plan already")
+        journal, progress, *tensors = files
+        start, target = steps
+        self.hook.replay = RankReplay(
+            number, (start, target), sources, journal, dict(zip(groups, tensors)), progress
+        )
+        return {}

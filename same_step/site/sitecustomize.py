@@ -1,0 +1,67 @@
+"""Installs the same-step hook once a Python process has imported torch. It is first on the job's PYTHONPATH.
+
+Every Python of the job runs this, also tools that are older than the hook needs. So it imports little, and
+then runs the `sitecustomize` that it would hide.
+"""
+
+import os
+import sys
+
+_HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 - pathlib is slow to import
+_PACKAGE = "_cw_same_step"
+
+
+def _install() -> None:
+    import importlib.util
+
+    folder = os.path.dirname(_HERE)  # noqa: PTH120
+    spec = importlib.util.spec_from_file_location(_PACKAGE, folder + "/__init__.py")
+    assert spec is not None
+    sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
+    importlib.import_module(_PACKAGE + ".control").start()
+
+
+class _AfterTorch:
+    """A finder that leaves the search to the others, and only adds a last step to the loading of torch."""
+
+    def __init__(self) -> None:
+        self._searching = False
+
+    def find_spec(self, name: str, *_: object) -> object:
+        if name != "torch" or self._searching:
+            return None
+        import importlib.util
+
+        self._searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._searching = False
+        if spec is not None and spec.loader is not None:
+            load = spec.loader.exec_module
+
+            def load_and_install(module: object) -> None:
+                load(module)  # type: ignore[arg-type]
+                if _PACKAGE not in sys.modules:
+                    _install()
+
+            spec.loader.exec_module = load_and_install  # type: ignore[method-assign]
+        return spec
+
+
+def _run_hidden_module() -> None:
+    ours = sys.modules.pop("sitecustomize")
+    sys.path[:] = [entry for entry in sys.path if entry != _HERE]
+    try:
+        import sitecustomize  # type: ignore[import-not-found]  # noqa: F401
+    except ImportError as error:
+        if error.name != "sitecustomize":
+            raise
+    finally:
+        sys.modules.setdefault("sitecustomize", ours)
+
+
+if __name__ == "sitecustomize":
+    if sys.hexversion >= 0x03090000:
+        sys.meta_path.insert(0, _AfterTorch())  # type: ignore[arg-type]
+    _run_hidden_module()

@@ -1,0 +1,86 @@
+"""Nodes of a real training die, and it goes on at the same step, with the losses of an undisturbed run."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from tests.engine import COMMAND, eventually
+from tests.lab.cluster import TRAINING, Cluster
+
+pytestmark = [pytest.mark.lab, pytest.mark.root]
+
+STEPS = 25
+
+
+def protected(engine, lab) -> Cluster:
+    cluster = Cluster(engine, lab, TRAINING)
+    cluster.train("n1,n2", run=("--nproc-per-node", "1", "--same-step"))
+    cluster.take("--max-pause", "60s")
+    cluster.wait_steps(STEPS)
+    return cluster
+
+
+def recover(cluster):
+    done = cluster.engine.run("recover", "train", "--wait", "100s", "--json")
+    assert done.code == 0, (done, *cluster.logs())
+    return done.json
+
+
+def rescued(cluster, pattern):
+    return list((cluster.lab.folder / "nodes").glob(f"*/same-step/train/*/{pattern}"))
+
+
+def recover_until(cluster, condition):
+    """Kill a `recover` once `condition` holds."""
+    with subprocess.Popen([COMMAND, "recover", "train"], env=cluster.engine.environment) as command:
+        try:
+            eventually("the recovery is that far", condition, 100)
+        finally:
+            command.kill()
+
+
+def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=5, nics=1))
+    assert engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == "ready"
+    skipped = 0
+    for node in ("n2", "n1"):  # the second one before the next take
+        cluster.lab.kill(node)
+        report = recover(cluster)
+        assert report["same_step"]["steps_lost"] == 0, report
+        assert skipped < (skipped := report["same_step"]["skipped_steps"]) > report["redone_steps"]
+        assert not rescued(cluster, "*")
+        cluster.wait_steps(10)
+
+    cluster.take("--max-pause", "60s")
+    cluster.wait_steps(STEPS)
+    cluster.lab.kill("n3")
+    recover_until(cluster, lambda: len(rescued(cluster, "tensors-*")) == 2)
+    for path in rescued(cluster, "tensors-*"):
+        os.truncate(path, path.stat().st_size - 1)
+    report = recover(cluster)
+    assert report["same_step"]["steps_lost"] is None
+    assert "the rescued tensors can't be installed" in report["same_step"]["reason"]
+    assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+def test_the_command_and_the_spare_die_in_the_replay(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=4, nics=1))
+
+    def phases():
+        return {json.loads(line)["phase"] for path in rescued(cluster, "progress-*") for line in path.open()}
+
+    cluster.wait_steps(2 * STEPS)
+    cluster.lab.kill("n2")
+    recover_until(cluster, lambda: "skipping" in phases())
+    assert "not proven" in str(engine.run("take", "train", "--force", "--json").json)
+    cluster.lab.kill("n3")
+    assert "proven" not in phases()
+    report = recover(cluster)
+    assert report["same_step"]["steps_lost"] == 0, report
+    assert report["same_step"]["skipped_steps"] > STEPS
+    assert cluster.finish() == undisturbed_training
