@@ -40,8 +40,13 @@ def parse_run_for(text: str) -> timedelta:
 )
 @settings_options("repository", "threads", "trust")
 @click.option("--for", "run_for", default="10s", show_default=True, help="How long to watch the job.")
+@click.option(
+    "--same-step",
+    is_flag=True,
+    help="Then kill the drill's last tree, and check that a recovery would go on at the same step.",
+)
 @click.argument("snapshot", metavar="SNAP")
-def drill_command(context: CommandContext, run_for: str, snapshot: str) -> None:
+def drill_command(context: CommandContext, run_for: str, same_step: bool, snapshot: str) -> None:
     """Restore SNAP in isolation, let it run for a while, check every rank, and throw it away.
 
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
@@ -61,7 +66,7 @@ def drill_command(context: CommandContext, run_for: str, snapshot: str) -> None:
             raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
     repository = context.repository()
     with TerminalProgress() as display:
-        report = drill(snapshot, repository, context.settings, limit, display)
+        report = drill(snapshot, repository, context.settings, limit, display, same_step=same_step)
 
     def text() -> None:
         click.echo(f"{report.snapshot}: job {report.job} came back after {report.restore_seconds:.1f} s")
@@ -73,6 +78,8 @@ def drill_command(context: CommandContext, run_for: str, snapshot: str) -> None:
         for rank in done.ranks:
             name = "all" if rank.rank is None else f"rank {rank.rank}"
             click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
+        if replay := done.same_step:
+            click.echo(f"  after a death it skipped {replay['skipped_steps']} steps, and went on as before")
         for line in done.changed_files:
             click.echo(f"  used as it is now: {line}")
         for place in done.read_only:

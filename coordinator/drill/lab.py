@@ -6,11 +6,14 @@ import json
 import secrets
 import subprocess
 import sys
+from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.drill.isolation import empty_folders
+from cw_snapshot.coordinator.drill.replay_check import check_replay
 from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
@@ -18,6 +21,7 @@ from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -28,6 +32,7 @@ from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.write.copier import SnapshotCopier
 
 _LAB = "drill"
+_FOLDER = Path("/run/cw-snapshot/labs") / _LAB
 _KEY_BYTES = 32
 
 
@@ -82,11 +87,24 @@ def restore_on_lab(
     if done.returncode:
         raise NoDrillLabError(evidence=done.stderr.splitlines())
     nodes = [node["node"] for node in json.loads(done.stdout)["nodes"]]
-    lab = Path("/run/cw-snapshot/labs") / _LAB
-    cluster = Cluster.load(lab / "cluster.json")
+    changed = _restore_on(nodes, commit, repository, settings)
+    return [tree_store(_FOLDER / "nodes" / node, number) for number, node in enumerate(nodes)], changed
+
+
+def replay_on_lab(
+    commit: Commit, repository: Repository, settings: Settings, stores: Sequence[JobStore]
+) -> SameStepReport:
+    """Try a same-step recovery of the job that :func:`restore_on_lab` has restored."""
+    job = JobRecords(settings.state_dir).cluster.find(commit.ref.job)
+    assert job is not None
+    again = partial(_restore_on, job.nodes, commit, repository, settings)
+    return check_replay(job, Cluster.load(_FOLDER / "cluster.json"), stores, again)
+
+
+def _restore_on(nodes: list[str], commit: Commit, repository: Repository, settings: Settings) -> list[str]:
+    cluster = Cluster.load(_FOLDER / "cluster.json")
     site = ClusterExecutor(JobRecords(settings.state_dir), settings, nodes, cluster)
-    changed = restore_despite_changed_files(commit, site, repository, NoProgress())
-    return [tree_store(lab / "nodes" / node, number) for number, node in enumerate(nodes)], changed
+    return restore_despite_changed_files(commit, site, repository, NoProgress())
 
 
 def restore_despite_changed_files(

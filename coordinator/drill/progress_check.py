@@ -48,6 +48,8 @@ class DrillReport:
     read_only: list[str] = field(default_factory=list)
     """File systems that could only be protected by making them read-only."""
     problems: list[str] = field(default_factory=list)
+    same_step: dict[str, Any] | None = None
+    """With --same-step, the field of that name in a recovery's report."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -33,12 +33,18 @@ from cw_snapshot.coordinator.drill.isolation import (
     isolate_files,
     set_up_loopback,
 )
-from cw_snapshot.coordinator.drill.lab import local_copy, restore_despite_changed_files, restore_on_lab
+from cw_snapshot.coordinator.drill.lab import (
+    local_copy,
+    replay_on_lab,
+    restore_despite_changed_files,
+    restore_on_lab,
+)
 from cw_snapshot.coordinator.drill.progress_check import DrillReport, check_progress
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -90,6 +96,16 @@ class NoProgressError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class NoReplayError(CwError):
+    """A recovery from {snapshot} would be a rollback, and not go on at the same step: {why}
+
+    Fix: see docs/guides/same-step.md. If the job has made only a few steps, give a longer --for.
+    """
+
+    code = "no-replay"
+    exit_code = ExitCode.ABORTED
+
+
 def check_free_memory(commit: Commit) -> None:
     """Check that this machine has enough free memory for a drill of the snapshot.
 
@@ -117,18 +133,28 @@ def isolated_command(words: Sequence[str]) -> list[str]:
 
 
 def drill(
-    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: ProgressSink
+    token: str,
+    opened: Repository,
+    settings: Settings,
+    run_for: timedelta,
+    progress: ProgressSink,
+    *,
+    same_step: bool = False,
 ) -> DrillReport:
     """Restore a snapshot, watch it run, and kill it. Call this only in a process from
     :func:`isolated_command`.
 
+    :param same_step: after watching it, try a same-step recovery too.
     :raises NoProgressError: a rank does nothing, or has ended.
+    :raises NoReplayError: a recovery would be a rollback.
     """
     backend = HostNetworkBackend(opened.backend, settings.threads + _STORE_THREADS)
     repository = Repository(backend, opened.config, opened.opened_by)
     ref = repository.find(token)
     with _audited(settings, repository, ref):
-        return _drill(repository.read_commit(ref), repository, settings, run_for, progress)
+        return _drill(
+            repository.read_commit(ref), repository, settings, run_for, progress, same_step=same_step
+        )
 
 
 @contextmanager
@@ -147,9 +173,17 @@ def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> It
 
 
 def _drill(
-    commit: Commit, repository: Repository, settings: Settings, run_for: timedelta, progress: ProgressSink
+    commit: Commit,
+    repository: Repository,
+    settings: Settings,
+    run_for: timedelta,
+    progress: ProgressSink,
+    *,
+    same_step: bool = False,
 ) -> DrillReport:
     ref = commit.ref
+    if same_step and not wants_same_step((summary_of(commit).get("cluster_job") or {}).get("labels", {})):
+        raise NoReplayError(snapshot=ref.snapshot, why="the job was not started with --same-step")
     check_targets(commit)
     check_free_memory(commit)
     prefer_for_oom_kill([os.getpid()])
@@ -183,10 +217,14 @@ def _drill(
             with suppress(OSError):  # what was written elsewhere is gone with us
                 shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
         raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
+    if same_step:
+        report.same_step = asdict(replay_on_lab(commit, repository, inside, stores))
     for store in stores:
         with suppress(OSError):
             os.kill(store.find(ref.job).record.init, signal.SIGKILL)
     shutil.rmtree(folder, ignore_errors=True)
+    if report.same_step and not report.same_step["skipped_steps"]:
+        raise NoReplayError(snapshot=ref.snapshot, why=report.same_step["reason"])
     return report
 
 

@@ -9,10 +9,12 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.hook_states import readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
 from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
 from cw_snapshot.coordinator.inspect.outages import JobSurvey, NodeCondition, NodeOverview
 from cw_snapshot.coordinator.inspect.remote_status import JOBS_AT_ONCE, describe_error
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -87,6 +89,8 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     found.finished = bool(trees) and all(
         t.state == JobFacts.ENDED and not (t.exit_code or t.signal) for t in trees.values()
     )
+    if found.state == "running" and wants_same_step(job.labels):
+        found.same_step = readiness(job, cluster)
     lost = [tree for tree, node in enumerate(job.nodes) if tree not in trees or node in found.lost_trees]
     lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
     if lease and lease.incarnation == job.incarnation and lease.silent_for:

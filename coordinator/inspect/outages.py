@@ -64,6 +64,7 @@ class JobSurvey:
     """Whether all trees on the nodes that answer have exited with status 0."""
     last_renewal: float | None = None
     errors: list[str] = field(default_factory=list)
+    same_step: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -321,6 +321,7 @@ class _OverviewReader:
                 job = self._jobs[one.job]
                 job.state, job.lost_trees, job.last_renewal = one.state, one.lost_trees, one.last_renewal
                 job.should_run = (job.should_run or bool(job.outage)) and not one.finished
+                job.same_step = one.same_step
                 self._unread += one.errors
         if why:
             self._unread.insert(0, f"nodes: {why}")
@@ -349,14 +350,18 @@ class _OverviewReader:
         redactor.learn(os.environ)
         texts = set(others)
         for job in jobs:
-            texts.update((job.command, job.labels), job.stats.failing.values())
+            texts.update((job.command, job.labels, job.same_step), job.stats.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(obstacle.message for obstacle in job.obstacles)
             texts.update(finding.evidence for finding in job.findings)
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
-            job.command, job.labels = clean[job.command], clean[job.labels]
+            job.command, job.labels, job.same_step = (
+                clean[job.command],
+                clean[job.labels],
+                clean[job.same_step],
+            )
             job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
             job.obstacles = [replace(one, message=clean[one.message]) for one in job.obstacles]
             job.stats.failing = {

@@ -73,6 +73,8 @@ class JobOverview:
     nodes: list[str] = field(default_factory=list)
     command: str = ""
     labels: str = ""
+    same_step: str = ""
+    """For a running job with --same-step: "ready", or why not."""
     findings: list[Finding] = field(default_factory=list)
     """The preflight findings from the job's start."""
     last_seen: float = 0.0

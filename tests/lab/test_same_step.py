@@ -43,6 +43,7 @@ def recover_until(cluster, condition):
             command.kill()
 
 
+@pytest.mark.quick("same-step")
 def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make_lab, undisturbed_training):
     cluster = protected(engine, make_lab(nodes=5, nics=1))
     assert engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == "ready"
@@ -64,6 +65,17 @@ def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make
     report = recover(cluster)
     assert report["same_step"]["steps_lost"] is None
     assert "the rescued tensors can't be installed" in report["same_step"]["reason"]
+    assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+def test_a_drill_replays_a_copy_of_the_job_and_the_page_says_ready(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=2, nics=1))
+    done = engine.run("drill", "latest:train", "--same-step", "--json")
+    assert done.code == 0, done
+    assert done.json["same_step"]["skipped_steps"] > 5
+    engine.ok("status-page", "--output", page := engine.folder / "page.html")
+    assert "<dt>Same-step recovery</dt><dd>ready</dd>" in page.read_text()
     assert cluster.finish() == undisturbed_training
 
 
