@@ -98,6 +98,7 @@ class RankControl:
             "obstacle": hook.ban or (f"every step: {stops[-1][1]}" if in_a_row else ""),
             "replay": self.phase,
             "taken_at": self._taken_at,
+            "last_stop": min(step, stops[-1][0]) if stops else 0,
         }
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:

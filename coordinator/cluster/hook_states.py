@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
 from cw_snapshot.coordinator.protocol.messages.same_step import STATUS, HookAnswer, HookQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -22,6 +24,17 @@ def readiness(job: ClusterJob, cluster: Cluster) -> str:
         if why:
             return f"not ready on {job.nodes[tree]}: {why}"
     return "ready"
+
+
+def has_unskippable_step(job: ClusterJob, cluster: Cluster) -> bool:
+    """Return whether a take would now spare a recovery from computing steps.
+
+    A policy asks this at each poll, so only the first tree is asked. Its rank 0 saves the checkpoints.
+    """
+    state = hook_states(replace(job, nodes=job.nodes[:1]), cluster)[0]
+    return (
+        not (isinstance(state, CwError) or state["obstacle"]) and 0 < state["taken_at"] < state["last_stop"]
+    )
 
 
 def refusing_trees(job: ClusterJob, cluster: Cluster) -> list[int]:

@@ -368,6 +368,7 @@ class PolicyRunner:
             job.id, job.incarnation, job.begun, job_timing(rules, job, stats.measured()), job.limit
         )
         healed = healer.healed_at(job) if healer and not rules.stop else None
+        take = replace(take, unskippable_step=job.unskippable_step and not rules.stop)
         tasks = {PolicyTask.TAKE: replace(take, healed=healed, grace=grace_of(rules, job))}
         for task, wanted in ((PolicyTask.VERIFY, rules.verify), (PolicyTask.DRILL, rules.drill)):
             if wanted and not rules.paused:

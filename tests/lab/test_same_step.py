@@ -8,6 +8,9 @@ import subprocess
 
 import pytest
 
+from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
+from cw_snapshot.coordinator.cluster.hook_states import has_unskippable_step
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from tests.engine import COMMAND, eventually
 from tests.lab.cluster import TRAINING, Cluster
 
@@ -16,8 +19,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.root]
 STEPS = 25
 
 
-def protected(engine, lab) -> Cluster:
-    cluster = Cluster(engine, lab, TRAINING)
+def protected(engine, lab, program=TRAINING) -> Cluster:
+    cluster = Cluster(engine, lab, program)
     cluster.train("n1,n2", run=("--nproc-per-node", "1", "--same-step"))
     cluster.take("--max-pause", "60s")
     cluster.wait_steps(STEPS)
@@ -77,6 +80,24 @@ def test_a_drill_replays_a_copy_of_the_job_and_the_page_says_ready(engine, make_
     engine.ok("status-page", "--output", page := engine.folder / "page.html")
     assert "<dt>Same-step recovery</dt><dd>ready</dd>" in page.read_text()
     assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+def test_steps_up_to_a_checkpoint_are_computed_and_a_policy_would_take_after_it(engine, make_lab):
+    script, save = engine.folder / "saving.py", engine.folder / "save"
+    saving = f"if rank == 0 and os.path.exists('{save}'): "
+    saving += f"torch.save(model.state_dict(), args.out / 'weights'); os.remove('{save}')"
+    script.write_text(TRAINING[0].read_text().replace("step += 1\n", f"step += 1\n{' ' * 16}{saving}\n"))
+    cluster = protected(engine, make_lab(nodes=3, nics=1), (script, *TRAINING[1:]))
+    job, agents = ClusterJobStore(engine.state).find("train"), Agents.load(cluster.lab.cluster_file)
+    assert not has_unskippable_step(job, agents)
+    save.touch()
+    cluster.wait_steps(20)
+    assert has_unskippable_step(job, agents)
+    cluster.lab.kill("n2")
+    replay = recover(cluster)["same_step"]
+    assert (replay["steps_lost"], "saving.py" in replay["reason"]) == (0, True), replay
+    assert replay["computed_steps"] >= STEPS > replay["skipped_steps"] > 0
 
 
 @pytest.mark.slow

@@ -61,6 +61,7 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
         "ranks": [one.rank for one in ranks],
         "step": min((one.step for one in ranks), default=0),
         "taken_at": min((one.taken_at for one in ranks), default=0),
+        "last_stop": max((one.last_stop for one in ranks), default=0),
         "obstacle": obstacle,
         "phases": [line["phase"] for line in lines],
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),

@@ -23,9 +23,10 @@ class HookedRank:
     pid: int
     rank: int
     step: int
+    taken_at: int
+    last_stop: int
     obstacle: str
     replay: str
-    taken_at: int
 
 
 def ask_hook(
@@ -47,9 +48,9 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
             answer = ask_hook(pid, do)
             loaded |= bool(answer)
             if answer.get("rank") is not None:
-                rank, step, taken_at = (int(answer[key]) for key in ("rank", "step", "taken_at"))
+                rank, step, taken, stop = (int(answer[k]) for k in ("rank", "step", "taken_at", "last_stop"))
                 ranks.append(
-                    HookedRank(pid, rank, step, str(answer["obstacle"]), str(answer["replay"]), taken_at)
+                    HookedRank(pid, rank, step, taken, stop, str(answer["obstacle"]), str(answer["replay"]))
                 )
             elif answer.get("obstacle"):
                 problems.append(str(answer["obstacle"]))

@@ -78,6 +78,8 @@ class RunningJob:
     """
     in_container: bool = False
     """Whether the job runs in containers."""
+    unskippable_step: bool = False
+    """Since its last take, a job with --same-step has made a step that a recovery could not skip."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -156,7 +156,9 @@ def _cluster_jobs(
         return
     # gRPC takes as much memory as all the rest of a runner.
     from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.cluster.hook_states import has_unskippable_step
     from cw_snapshot.coordinator.cluster.jobs import may_run
+    from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
@@ -178,5 +180,6 @@ def _cluster_jobs(
                 owner=owner_of(job),
                 shared=job if jobs.shared and not namespace_of(job.owner) else None,
                 in_container=job.in_containers,
+                unskippable_step=wants_same_step(job.labels) and has_unskippable_step(job, cluster),
             )
             yield sanitize_job(found)

@@ -49,6 +49,8 @@ class RunReason(Enum):
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
     """This node received a preemption notice, or the job's pod is being evicted or its node drained."""
+    UNSKIPPABLE_STEP = "unskippable step"
+    """The job has made a step that a same-step recovery could not skip, nor any step before it."""
     HEALED = "healed"
     """A take that is due because the job was just recovered or migrated. The job's snapshots in the agents'
     caches have lost the copies on the node that it left, so it needs a new one at once.
@@ -117,6 +119,8 @@ class ScheduledJob:
     """When the job was last recovered or migrated, on the monotonic clock."""
     grace: float = 0.0
     """For how many seconds a failing take is retried when preemption or the job's time limit is near."""
+    unskippable_step: bool = False
+    """Whether the job has made a step since its last take that a same-step recovery could not skip."""
 
 
 class LastRun(NamedTuple):
@@ -192,6 +196,11 @@ def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | Non
     found = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
     if last_run.retry is not None and (found is None or last_run.retry < found.ticks):
         found = DueRun(last_run.retry, RunReason.RETRY)
+    if job.unskippable_step and last_run.begun is not None and last_run.retry is None:
+        # The gap keeps a job that saves very often from being taken all the time.
+        soonest = last_run.begun + max(_FIRST_RETRY, (job.timing.every or 0) / 10)
+        if found is not None and soonest < found.ticks:
+            found = DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
     if job.healed is not None and (last_run.begun is None or last_run.begun < job.healed):
         found = DueRun(job.healed, RunReason.HEALED)
     if last is not None and (found is None or last.ticks <= found.ticks):

@@ -29,6 +29,9 @@ class HookAnswer(TypedDict):
     step: int
     """The lowest step that its ranks have finished."""
     taken_at: int
+    """The step at which the last take began."""
+    last_stop: int
+    """The last step that can't be skipped."""
     obstacle: str
     """Why a recovery would be a rollback; empty if the tree is ready."""
     phases: list[str]
