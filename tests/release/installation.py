@@ -22,7 +22,7 @@ from tests.prefork import forked
 TODAY = Path(sys.executable)
 _ROOT = Path(__file__).parents[2]
 _SITE = Path(sysconfig.get_path("platlib"))
-_PARTS = ("cli", "coordinator", "errors", "lab", "snapshot", "storage")
+_PARTS = ("cli", "coordinator", "errors", "lab", "same_step", "snapshot", "storage")
 
 
 def output_of(*words: str | Path, exits: int | None = 0, **options: Any) -> str:
@@ -121,7 +121,7 @@ class Installation:
 
     def _install(self, source: Path, built: Path) -> None:
         shutil.copytree(built / "cw_snapshot" / "native", self._package / "native")
-        for part in _PARTS:
+        for part in (part for part in _PARTS if (source / part).exists()):  # older releases have fewer
             (self._package / part).symlink_to(source / part)
         for module in [*source.glob("api/cw_snapshot/*.py"), *source.glob("api/cw_snapshot/_system")]:
             (self._package / module.name).symlink_to(module)
