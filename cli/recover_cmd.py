@@ -181,7 +181,8 @@ def _print(report: RecoverReport) -> None:
         click.echo(f"  {replay.steps_lost} steps lost: it goes on after step {replay.step}, and {skipped}")
         if replay.reason:
             click.echo(printable(f"  {replay.reason}"))
-    click.echo(f"  work to do again: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
+    again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
+    click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
     since = _SINCE[report.death_timed_by or "command"]
     if report.death_to_first_step_seconds is not None:
         click.echo(f"  first step {report.death_to_first_step_seconds:.1f} s after {since}")

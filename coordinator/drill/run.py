@@ -99,7 +99,7 @@ class NoProgressError(CwError):
 class NoReplayError(CwError):
     """A recovery from {snapshot} would be a rollback, and not go on at the same step: {why}
 
-    Fix: see docs/guides/same-step.md. If the job has made only a few steps, give a longer --for.
+    Fix: remove that cause; docs/guides/same-step.md says which jobs can be replayed.
     """
 
     code = "no-replay"

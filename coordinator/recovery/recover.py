@@ -173,6 +173,8 @@ class Recovery:
                         self._report = RecoverReport(self._job, notes=[f"a replay was given up: {error}"])
                         self._report.operation = broken[-1].operation
                     self._timer.report = self._report
+                    if broken:
+                        self._timer.keep_death(broken[0])
             for earlier in reversed(broken):
                 self._report.add_earlier_try(earlier)
             self._report.notes += self._refusals
@@ -276,6 +278,8 @@ class Recovery:
                 nodes = [spares.get(node, node) for node in job.nodes]
                 commit, restored, replay = commits[0], None, None
                 self._note_trees(job, _preferred_nodes(job, commit, nodes), nodes)
+                if plan_only and wants_same_step(job.labels):
+                    report.notes.append("it would try the same step; the work to do again is a rollback's")
                 if not plan_only:
                     running = self._still_running(found.survey)
                     replacement.check_holds()

@@ -70,6 +70,15 @@ class RecoveryTimer:
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
         self._last_output: float | None = None
+        self._is_retry = False
+
+    def keep_death(self, earlier: RecoverReport) -> None:
+        """Keep the figures of a try whose replay was given up. The log now ends with that replay's steps."""
+        self._is_retry = True
+        self.report.death_timed_by, self.report.redone_seconds = (
+            earlier.death_timed_by,
+            earlier.redone_seconds,
+        )
 
     def lap(self, phase: str) -> None:
         """Record the duration of the phase that has just ended."""
@@ -80,6 +89,8 @@ class RecoveryTimer:
         """Estimate when the node died. Call this before the surviving trees are killed, since their logs are
         evidence.
         """
+        if self._is_retry:
+            return
         job, report = found.loss.job, self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.survey.awake}
         self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
@@ -104,7 +115,7 @@ class RecoveryTimer:
         """Count the steps that the survivors have made since :meth:`time_death`. Trees that don't wait for
         each other go on until they are killed.
         """
-        if (before := self._last) is not None:
+        if (before := self._last) is not None and not self._is_retry:
             survivor = {before.tree: job.nodes[before.tree]}
             last = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
             if last and last.number != before.number:
@@ -116,6 +127,8 @@ class RecoveryTimer:
 
         Snapshots of older releases don't record when their pause was, so the end of their upload is used.
         """
+        if self._is_retry:
+            return
         kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         # The job was whole in that pause, although its lease may have been renewed last before it.
         self._died = min(max(self._died, kept_until), time.time())

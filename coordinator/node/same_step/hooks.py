@@ -61,7 +61,7 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
         problems.append("no rank has made an optimizer step in a process group of two or more yet")
     elif not ranks:
         problems.append(
-            "no process has imported torch with the hook, which needs Python 3.9 and its PYTHONPATH"
+            "no process has imported torch yet, in a Python of 3.9 or newer that has kept its PYTHONPATH"
         )
     return ranks, problems[0][:500] if problems else ""
 
