@@ -46,6 +46,7 @@ def recover_until(cluster, condition):
             command.kill()
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.quick("same-step")
 def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make_lab, undisturbed_training):
     cluster = protected(engine, make_lab(nodes=5, nics=1))
