@@ -10,7 +10,7 @@ from typing import Any, Callable
 import torch
 from torch.utils._pytree import tree_map_only
 
-from .training_state import TrainingState
+from .state.training_state import TrainingState
 
 _NO_REPLICA = "so the part on a dead node has no replica"
 

@@ -9,10 +9,10 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from . import devices, marks, results
-from .late_reads import LateReads
+from .reads_after_step import ReadsAfterStep
+from .state import devices, marks, results
+from .state.training_state import TrainingState
 from .step_log import StepLog
-from .training_state import TrainingState
 
 
 class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
@@ -20,7 +20,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     supports_higher_order_operators = True
 
-    def __init__(self, log: StepLog, state: TrainingState, late: LateReads) -> None:
+    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep) -> None:
         super().__init__()
         self._log, self._state, self._late = log, state, late
 

@@ -9,16 +9,17 @@ from typing import Any, Callable
 
 import torch
 
-from . import devices, frameworks, marks, results
+from . import frameworks
 from .glue import JournalingMode
 from .journal import StepGate, StepRecord
-from .late_reads import LateReads
 from .plan import UNWATCHED_STEPS
+from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
 from .replay import RankReplay
+from .state import devices, marks, results
+from .state.training_state import TrainingState
+from .state.watch import Found, StateWatch, find_state, users_globals
 from .step_log import StepLog
-from .training_state import TrainingState
-from .watch import Found, StateWatch, find_state, users_globals
 
 STEP = "the optimizer's step"
 _SEARCH_EVERY = 256
@@ -33,7 +34,7 @@ class RankHook:
 
     def __init__(self) -> None:
         self.log, self.state = StepLog(), TrainingState()
-        late = LateReads(self.log)
+        late = ReadsAfterStep(self.log)
         self.glue = JournalingMode(self.log, self.state, late)
         self.regions = RegionRunner(self.log, self.state, late)
         self.gate: StepGate | None = None
@@ -128,8 +129,8 @@ class RankHook:
                 if kept := max((step for step in steps if step < log.step - 1), default=0):
                     stops.append((kept, "the script keeps a large result of it"))
                 devices.wait_for_streams(state.parameters)
-                prints, buffers = state.fingerprints(log.step), state.buffer_values()
-                return StepRecord(stops, prints, pickle.dumps(log.notes), buffers)
+                prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS)
+                return StepRecord(stops, prints, pickle.dumps(log.notes), state.buffer_values())
         return StepRecord([(log.step, log.ban)], [], b"", [])
 
     @contextmanager

@@ -14,8 +14,8 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-from . import marks
 from .plan import JournalSummary, neighbours
+from .state import marks
 
 MOST_BYTES = 256 << 20
 _REPORTED_STEPS = 2

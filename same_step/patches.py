@@ -12,10 +12,10 @@ from typing import Any, Callable
 
 import torch
 
-from . import marks
-from .call_values import flatten
 from .hook import STEP, RankHook
 from .regions import COMPILED, FORWARD
+from .state import marks
+from .state.call_values import flatten
 from .waiting import await_if_peer_lost
 
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")

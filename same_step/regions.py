@@ -9,13 +9,13 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 
-from . import devices, marks, results
-from .call_values import ResultPickler, ResultUnpickler, flatten, plain_value
-from .census import first_difference, take_census
-from .late_reads import LateReads
+from .reads_after_step import ReadsAfterStep
+from .state import devices, marks, results
+from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
+from .state.census import first_difference, take_census
+from .state.training_state import TrainingState
+from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
-from .training_state import TrainingState
-from .watch import ABSENT, SCALARS, StateWatch, WatchReading
 
 FORWARD, COMPILED = "forward", "a compiled function"
 _VERSION = operator.attrgetter("_version")
@@ -30,7 +30,7 @@ class _Interrupted(NamedTuple):
 class RegionRunner:
     """Runs regions and journals what they produce, or skips them and produces that from the journal."""
 
-    def __init__(self, log: StepLog, state: TrainingState, late: LateReads) -> None:
+    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep) -> None:
         self._log, self._state, self._late = log, state, late
         self.watch = StateWatch()
         self.hollow_gradients: dict[int, Any] = {}

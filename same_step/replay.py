@@ -8,8 +8,8 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING
 
-from . import marks
 from .rescue import read_offsets
+from .state import marks
 
 if TYPE_CHECKING:
     from .hook import RankHook

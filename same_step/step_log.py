@@ -9,8 +9,8 @@ import traceback
 from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
+from .state.watch import is_library
 from .waiting import await_recovery
-from .watch import is_library
 
 REFUSED = 86
 """The exit status of a rank that refuses a replay."""

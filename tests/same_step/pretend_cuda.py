@@ -8,7 +8,7 @@ import types
 
 import torch
 
-from cw_snapshot.same_step import devices
+from cw_snapshot.same_step.state import devices
 
 
 def install():

@@ -25,7 +25,8 @@ _CONTAINERS = (dict, list, set, deque, types.CellType)
 _MOST_ITEMS, _MOST_ARRAY_ITEMS = 1000, 4096
 _LIBRARIES = (
     *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib")),
-    *(f"{Path(file).parent}/" for file in (torch.__file__, __file__)),  # torch may be on PYTHONPATH
+    f"{Path(torch.__file__).parent}/",  # it may be on PYTHONPATH
+    f"{Path(__file__).parents[1]}/",
 )
 _END = (object(),)
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))

@@ -14,7 +14,6 @@ from typing import IO, Any
 import torch
 
 from . import devices, marks
-from .plan import UNWATCHED_STEPS
 
 _LEAST_SLICE, _SLICES = 256, 4096
 """A fingerprint covers a slice of each tensor, and the next one the next slice. The least is in elements."""
@@ -130,13 +129,13 @@ class TrainingState:
         self.writes.clear()
         self.written = devices.mark_streams(self.parameters)
 
-    def fingerprints(self, step: int) -> list[int]:
+    def fingerprints(self, step: int, *, of_all: bool) -> list[int]:
         """Return a checksum for each parameter, of a slice of its gradient and at times of its state."""
         owners, slices, averages = [], [], self._average_tensors()
         with torch.no_grad():
             for at, parameter in enumerate(self.parameters + averages):
                 tensors = [] if (gradient := parameter.grad) is None else [gradient]
-                if step <= UNWATCHED_STEPS or (at + step) % _TURNS == 0:
+                if of_all or (at + step) % _TURNS == 0:
                     tensors += filter(torch.is_tensor, self._entry(parameter).values())
                 for tensor in tensors:
                     owners.append(at)

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from . import marks
+from .state import marks
 from .step_log import StepLog
 
 WHOLE_BYTES = 1 << 20
 
 
-class LateReads:
+class ReadsAfterStep:
     """After the first such read, regions' results are journaled whole. If that fails, steps are stops."""
 
     def __init__(self, log: StepLog) -> None:

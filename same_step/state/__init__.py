@@ -1,0 +1,1 @@
+"""Reads, compares and rebuilds what a rank holds: tensors, random generators and Python objects."""
