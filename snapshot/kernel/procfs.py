@@ -325,6 +325,19 @@ def namespace(pid: int, kind: str) -> int:
         return (PROC / str(pid) / "ns" / kind).stat().st_ino
 
 
+def socket_rows(pid: int | str, table: str) -> list[list[str]]:
+    """Return the words of each socket's row in /proc/PID/net/TABLE, where that is tcp, tcp6, udp or udp6.
+
+    The kernel resumes a listing by position, so it repeats rows if other sockets of the network namespace
+    come and go meanwhile (net/ipv4/tcp_ipv4.c, tcp_seq_start). We return each socket once.
+
+    :param pid: also `thread-self`.
+    :raises FileNotFoundError: the process has ended, or the kernel has no IPv6.
+    """
+    rows = map(str.split, (PROC / str(pid) / "net" / table).read_text().splitlines()[1:])
+    return list({(row[1], row[2], row[9]): row for row in rows}.values())  # by both ends and the inode
+
+
 @cache
 def own_pid_namespace() -> int:
     """Return the inode of our pid namespace."""

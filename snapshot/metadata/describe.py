@@ -229,7 +229,7 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
     found = []
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
-            for row in map(str.split, (procfs.PROC / f"{pid}/net/{name}").read_text().splitlines()[1:]):
+            for row in procfs.socket_rows(pid, name):
                 if f"socket:[{row[9]}]" in links:
                     kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
                     found.append(

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors
+from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors, socket_rows
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
@@ -46,8 +46,7 @@ def _address(text: str) -> tuple[str, int]:
 def _tcp_rows(pid: int) -> Iterator[list[str]]:
     for name in ("tcp", "tcp6"):
         with suppress(OSError):
-            lines = (PROC / str(pid) / "net" / name).read_text().splitlines()[1:]
-            yield from (line.split() for line in lines)
+            yield from socket_rows(pid, name)
 
 
 def tcp_connections(pid: int) -> Iterator[TcpConnection]:
@@ -64,7 +63,7 @@ def flows() -> set[Flow]:
     found: set[Flow] = set()
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
-            rows = map(str.split, (PROC / "thread-self/net" / name).read_text().splitlines()[1:])
+            rows = socket_rows("thread-self", name)
             found.update(Flow(name[:3], *_address(words[1]), *_address(words[2])) for words in rows)
     return found
 
@@ -75,7 +74,7 @@ def bound_to(kind: str, port: int) -> Iterator[int]:
     """
     for name in (kind, f"{kind}6"):
         with suppress(FileNotFoundError):  # no IPv6
-            rows = map(str.split, (PROC / "thread-self/net" / name).read_text().splitlines()[1:])
+            rows = socket_rows("thread-self", name)
             yield from (int(words[9]) for words in rows if _address(words[1])[1] == port)
 
 

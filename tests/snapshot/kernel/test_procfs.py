@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,17 @@ def test_stat_with_a_name_that_looks_like_stat() -> None:
     stat = procfs._parse_stat(text)
     assert (stat.pid, stat.comm, stat.state, stat.ppid, stat.session) == (12, "a) R 1 (b)", "S", 7, 9)
     assert (stat.starttime, stat.blocked) == (4711, 65536)
+
+
+def test_a_socket_that_the_kernel_lists_twice_counts_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    row = "{}: 0100007F:1F90 0100007F:{} 01 00000000:0000000{} 00:00000000 00000000 0 0 {} 1\n"
+    rows = [(0, "A001", 0, 7), (1, "A002", 0, 0), (2, "A003", 0, 0), (3, "A001", 5, 7)]
+    (tmp_path / "1/net").mkdir(parents=True)
+    (tmp_path / "1/net/tcp").write_text("sl local_address\n" + "".join(row.format(*one) for one in rows))
+    monkeypatch.setattr(procfs, "PROC", tmp_path)
+    assert [words[2][-4:] for words in procfs.socket_rows(1, "tcp")] == ["A001", "A002", "A003"]
 
 
 def test_our_ancestors() -> None:
