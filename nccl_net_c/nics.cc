@@ -19,6 +19,8 @@
 #include <stdexcept>
 #include <string_view>
 
+#include "auth.h"
+
 namespace cwsnap {
 namespace {
 
@@ -161,14 +163,30 @@ std::set<std::string> disabled_names() {
   return found;
 }
 
+// Subscribes a netlink socket to link and address events, in a way that lets its process be taken and restored.
+static bool subscribe(int fd) {
+  // The socket never sends. This timeout only tells criu_cow_c/dump_fixes/link_events.c that a snapshot may lack
+  // its unread messages.
+  const timeval only_events{0x6377, 0};
+  setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &only_events, sizeof only_events);
+  sockaddr_nl address{};
+  address.nl_family = AF_NETLINK;
+  address.nl_groups = RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR;
+  const auto bound = [&] { return !bind(fd, reinterpret_cast<sockaddr*>(&address), sizeof address); };
+  // A restore needs the same port id. The kernel would choose our pid, which other jobs have too, each in its own
+  // pid namespace. So we draw one above all pids, and leave the choice to the kernel only if that is taken.
+  fill_random(&address.nl_pid, sizeof address.nl_pid);
+  address.nl_pid = address.nl_pid >> 2 | 1u << 30;
+  if (bound()) return true;
+  address.nl_pid = 0;
+  return bound();
+}
+
 NicMonitor::NicMonitor(Loop& loop, Changed changed)
     : loop_(loop),
       fd_(socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC | SOCK_NONBLOCK, NETLINK_ROUTE)),
       changed_(std::move(changed)) {
-  sockaddr_nl address{};
-  address.nl_family = AF_NETLINK;
-  address.nl_groups = RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR;
-  if (fd_ < 0 || bind(fd_, reinterpret_cast<sockaddr*>(&address), sizeof address)) {
+  if (fd_ < 0 || !subscribe(fd_)) {
     if (fd_ >= 0) ::close(fd_);
     fd_ = -1;
     warn("the kernel gives no news about links: a pulled cable is noticed later, by silence");
