@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.engine import eventually
+from tests.engine import eventually, whole_lines
 
 PROGRAM = (sys.executable, Path(__file__).parent / "jobs" / "short_connections.py")
 RATE = "500"
@@ -18,7 +18,7 @@ class Calls:
 
     def _lines(self) -> list[str]:
         path = self.folder / "calls"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = whole_lines(path.read_text()) if path.exists() else []
         errors = [line for line in lines if line.startswith("error")]
         assert not errors, errors
         return lines

@@ -57,6 +57,11 @@ def eventually(
     return value
 
 
+def whole_lines(text: str) -> list[str]:
+    """The lines of output that is still being written, without a last one that has no end yet."""
+    return text[: text.rfind("\n") + 1].splitlines()
+
+
 @dataclass(frozen=True)
 class Done:
     """A command that has ended."""
@@ -199,7 +204,7 @@ class Engine:
 
     def log(self, name: str) -> list[str]:
         path = Path(self.store.find(name).record.log)
-        return path.read_text(errors="replace").splitlines() if path.exists() else []
+        return whole_lines(path.read_text(errors="replace")) if path.exists() else []
 
     def wait_lines(self, name: str, more: int) -> list[str]:
         """Wait until the job has written so many more lines than now."""
@@ -295,7 +300,7 @@ def states(root: int) -> dict[int, str]:
 
 def losses(out: Path) -> dict[int, list[str]]:
     """The lines of each rank of a training, in the order in which they were written."""
-    return {int(p.suffix[1:]): p.read_text().splitlines() for p in sorted(out.glob("losses.*"))}
+    return {int(p.suffix[1:]): whole_lines(p.read_text()) for p in sorted(out.glob("losses.*"))}
 
 
 def consecutive(lines: Sequence[str]) -> bool:

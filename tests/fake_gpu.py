@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 
 from cw_snapshot.snapshot.kernel import procfs
 from tests.build import compile_c
+from tests.engine import whole_lines
 
 HERE = Path(__file__).parent / "cuda_ckpt_c"
 SOURCES = Path(__file__).parents[1] / "cuda_ckpt_c"
@@ -176,7 +177,7 @@ class Job:
         return self.process.pid
 
     def lines(self) -> list[str]:
-        return self._log.read_text().splitlines(keepends=False)
+        return whole_lines(self._log.read_text())
 
     def end(self) -> None:
         let_go(self.pid)

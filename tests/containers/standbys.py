@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.library_builds import LIBRARIES
 from cw_snapshot.snapshot.native import native_dir
 from tests.containers.runtimes import Box, Runtime
-from tests.engine import COMMAND, COUNTER, Engine, eventually
+from tests.engine import COMMAND, COUNTER, Engine, eventually, whole_lines
 
 COUNT = ["python3", "-c", COUNTER]
 
@@ -67,7 +67,7 @@ class Agent:
 
 
 def numbers(box: Box) -> list[int]:
-    return [int(line) for line in box.logs().splitlines() if line.isdigit()]
+    return [int(line) for line in whole_lines(box.logs()) if line.isdigit()]
 
 
 def counts(box: Box) -> bool:

@@ -24,7 +24,7 @@ from tests import fake_gpu
 from tests.build import compile_c
 from tests.containers.image import JOBS, OTHER_IMAGE
 from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, as_user, sandbox
-from tests.engine import COMMAND, COUNTER, Engine, alive, consecutive, eventually
+from tests.engine import COMMAND, COUNTER, Engine, alive, consecutive, eventually, whole_lines
 from tests.root.test_kill_table import DIE, die, sockets_in_repair, zombies
 from tests.root.test_repair import MID_FORK, SPARSE
 
@@ -43,7 +43,7 @@ def counts(box: Box) -> list[str]:
     """All its lines, once there are more than now."""
     before = box.logs().count("\n")
     eventually("it counts on", lambda: box.logs().count("\n") > before + 2 or not box.running())
-    lines = box.logs().splitlines()
+    lines = whole_lines(box.logs())
     assert box.running() and all(map(str.isdigit, lines)) and consecutive(lines), lines
     return lines
 
@@ -341,8 +341,8 @@ def test_a_gpu_job(engine: Engine, podman: Podman, tmp_path: Path) -> None:
         new = podman.run(WAITS, **given)
     old.await_log("0 2 ")
     engine.ok("take", "--pid", str(old.pid), "job", "--gpu")
-    old.await_log(f"0 {len(old.logs().splitlines()) + 3} ")
-    fake_gpu.assert_undisturbed(old.logs().splitlines())
+    old.await_log(f"0 {len(whole_lines(old.logs())) + 3} ")
+    fake_gpu.assert_undisturbed(whole_lines(old.logs()))
     old.remove()
     engine.ok(*into(new))
-    assert eventually("it trains", lambda: fake_gpu.steps_of(new.logs().splitlines()))[0] > 2
+    assert eventually("it trains", lambda: fake_gpu.steps_of(whole_lines(new.logs())))[0] > 2

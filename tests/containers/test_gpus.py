@@ -8,7 +8,7 @@ import pytest
 
 from tests import fake_gpu
 from tests.containers.runtimes import Box, Podman
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.fake_gpu import Machine, uuid
 
 pytestmark = pytest.mark.root
@@ -37,13 +37,13 @@ def test_a_job_moves_to_the_gpus_of_its_new_container(
     machine.show({0: 70_000, 2: 100, 4: 60_000}, mig=[0])
     report = engine.take("job", "--pid", str(old.pid), "--gpu", "--stop")
     assert (report["predicted"]["gpu_bytes"], report["predicted"]["arena_gpus"]) == (100 << 20, arenas)
-    last = fake_gpu.steps_of(old.logs().splitlines())[-1]
+    last = fake_gpu.steps_of(whole_lines(old.logs()))[-1]
     machine.show({1: 80_000, 2: 80_000})
     refused = engine.run("restore", "latest:job", "--into", str(small.pid), "--json")
     assert (refused.code, refused.json["code"]) == (3, "gpus-differ")
     findings = engine.restore("latest:job", "--into", str(new.pid))["findings"]
     assert f"{uuid(1)} -> {uuid(3)}, {uuid(2)} -> {uuid(4)}" in [finding["evidence"] for finding in findings]
-    assert eventually("it trains", lambda: fake_gpu.steps_of(new.logs().splitlines()))[0] == last + 1
+    assert eventually("it trains", lambda: fake_gpu.steps_of(whole_lines(new.logs())))[0] == last + 1
 
 
 def test_a_job_that_may_open_all_gpus(engine: Engine, podman: Podman, machine: Machine) -> None:

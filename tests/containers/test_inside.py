@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Box, Podman
-from tests.engine import COMMAND, COUNTER, Engine, consecutive, eventually
+from tests.engine import COMMAND, COUNTER, Engine, consecutive, eventually, whole_lines
 from tests.install.roots import run
 
 pytestmark = pytest.mark.root
@@ -74,7 +74,7 @@ def test_four_capabilities_save_a_job_for_the_next_container(podman, engine):
     command = [COMMAND, "resume-or-run", "--job-id", "job", "--on-signal", "TERM", "--grace", "200s", "--"]
 
     def numbers(box: Box) -> list[str]:
-        return list(filter(str.isdigit, box.logs().splitlines()))
+        return list(filter(str.isdigit, whole_lines(box.logs())))
 
     def one_life() -> list[str]:
         box = installed(podman, engine, [*command, sys.executable, "-c", COUNTER], FOUR, *UNCONFINED)

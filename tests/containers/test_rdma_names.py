@@ -8,7 +8,7 @@ import pytest
 
 from tests import fake_gpu
 from tests.containers.runtimes import Box, Podman
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.snapshot.test_gpu_rdma import lay_out_class
 
 pytestmark = pytest.mark.root
@@ -35,4 +35,4 @@ def test_other_names_are_refused_by_the_plan(engine: Engine, podman: Podman, tmp
     assert "mlx5_12" in refused.json["evidence"][0] and "mlx5_17" in refused.json["evidence"][1]
     same = start("same", "mlx5_12", ["sleep", "infinity"])
     engine.restore("latest:job", "--into", str(same.pid))
-    eventually("it trains", lambda: fake_gpu.steps_of(same.logs().splitlines()))
+    eventually("it trains", lambda: fake_gpu.steps_of(whole_lines(same.logs())))

@@ -55,7 +55,7 @@ from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.timing import PauseTimes
 from tests import fake_gpu
-from tests.engine import eventually
+from tests.engine import eventually, whole_lines
 from tests.fake_gpu import GPU, KIB
 
 _STOP = timedelta(seconds=30)
@@ -178,7 +178,7 @@ class GpuNodes:
 
     def journal(self) -> list[str]:
         """Calls of the driver, and their results."""
-        return self._journal.read_text().splitlines()
+        return whole_lines(self._journal.read_text())
 
     def state(self, pid: int) -> str:
         """Of its GPU, as the process itself has it (tests/cuda_ckpt_c/fake.h)."""

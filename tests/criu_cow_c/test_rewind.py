@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal
-from tests.engine import eventually
+from tests.engine import eventually, whole_lines
 
 EINTR = (1 << 64) - errno.EINTR
 FOREVER = 0xFFFFFFFF
@@ -152,7 +152,7 @@ class Blocked:
         return Path(f"/proc/{self.pid}/syscall").read_text().split()[0]
 
     def returns(self) -> list[list[str]]:
-        return [line.split() for line in self._out.read_text().splitlines()]
+        return [line.split() for line in whole_lines(self._out.read_text())]
 
     def stop(self) -> None:
         os.kill(self.pid, signal.SIGSTOP)

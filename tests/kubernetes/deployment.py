@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 
 from tests.coordinator.policy.test_health_issues import build_nvml
+from tests.engine import whole_lines
 from tests.kubernetes import images
 from tests.kubernetes.cluster import NODES, Kubernetes, until
 
@@ -202,4 +203,4 @@ def name_of(pod: Any) -> str:
 
 
 def losses(folder: Path) -> dict[str, list[str]]:
-    return {file.name: file.read_text().splitlines() for file in folder.glob("losses.*")}
+    return {file.name: whole_lines(file.read_text()) for file in folder.glob("losses.*")}

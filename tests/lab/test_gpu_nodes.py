@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests import fake_gpu
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.fake_gpu import GPU, KIB
 from tests.lab.conftest import MakeLab
 from tests.lab.faulty import Faulty
@@ -32,7 +32,7 @@ class GpuNodes(Faulty):
 
     def log(self) -> list[str]:
         paths = sorted((self.lab.folder / "nodes").glob("*/trees/*/jobs/*/*/output.log"))
-        return [line for path in paths for line in path.read_text().splitlines()]
+        return [line for path in paths for line in whole_lines(path.read_text())]
 
     def told(self, rank: int) -> int:
         return sum(line.startswith(f"{rank} ") for line in self.log())

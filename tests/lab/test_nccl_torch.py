@@ -19,7 +19,7 @@ import pytest
 from cw_snapshot.snapshot.native import native_dir
 from tests import fake_cudart, fake_gpu
 from tests.build import JOBS
-from tests.engine import Engine
+from tests.engine import Engine, whole_lines
 from tests.lab.cluster import Cluster, by_step
 from tests.lab.conftest import MakeLab
 
@@ -42,7 +42,7 @@ WITHOUT_COMMUNICATOR = {
 
 def traces(folder: Path) -> dict[str, list[str]]:
     """Each rank's numbered calls. Those that a restore repeated count once, if they were the same."""
-    return {path.name: list(dict.fromkeys(path.read_text().splitlines())) for path in folder.iterdir()}
+    return {path.name: list(dict.fromkeys(whole_lines(path.read_text()))) for path in folder.iterdir()}
 
 
 class Training(Cluster):

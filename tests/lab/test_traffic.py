@@ -14,7 +14,7 @@ import pytest
 from cw_snapshot.lab import namespaces
 from cw_snapshot.lab.labs import Lab
 from tests.criu_variants import criu_of
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.lab.conftest import MakeLab
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
@@ -45,7 +45,7 @@ class Talk:
 
     def lines(self) -> list[str]:
         paths = sorted(self.lab.folder.glob("nodes/*/trees/*/jobs/talk/*/output.log"))
-        return [line for path in paths for line in path.read_text().splitlines()]
+        return [line for path in paths for line in whole_lines(path.read_text())]
 
     def flows(self) -> None:
         """Wait until numbers have come over every connection, on both sides, since now."""

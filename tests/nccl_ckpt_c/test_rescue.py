@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.engine import whole_lines
 from tests.nccl_ckpt_c.conftest import LONG_MS, Rank, Start, down, each, join, take, until, works
 
 SYSTEM_ERROR, INVALID_USAGE, REMOTE_ERROR, IN_PROGRESS = 2, 5, 6, 7
@@ -32,7 +33,7 @@ def survivor(start: Start, seconds: str) -> Rank:
 
 
 def notices(tmp_path: Path) -> list[str]:
-    return [line for line in (tmp_path / "log").read_text().splitlines() if "cw-snapshot recover" in line]
+    return [line for line in whole_lines((tmp_path / "log").read_text()) if "cw-snapshot recover" in line]
 
 
 def test_the_error_is_hidden_from_the_job_but_not_from_a_take(start: Start, tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_marks_thin_out_and_outlast_a_new_clock(rank: ProcessPoolExecutor) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("sanitizers", [MEMORY, RACES], ids=["memory", "races"])
 def test_threads_with_sanitizers(tmp_path: Path, sanitizers: tuple[str, ...]) -> None:
-    shared = [SOURCES / f"{name}.cc" for name in ("control", "loop", "proof")]
+    shared = [SOURCES / f"{name}.cc" for name in ("control", "loop", "auth")]
     sources = [*SOURCES.glob("profiler/*.cc"), *shared, HERE / "collectives.cc"]
     program = compile_cc(sources, tmp_path / "collectives", *sanitizers, "-lpthread")
     with subprocess.Popen(["setarch", "-R", program], stdin=subprocess.PIPE) as job:

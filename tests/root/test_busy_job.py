@@ -66,8 +66,7 @@ class Busy:
 
     def lines(self) -> list[str]:
         """Whole lines of its output."""
-        text = Path(self.engine.store.find("busy").record.log).read_text()
-        return text.rpartition("\n")[0].splitlines()
+        return self.engine.log("busy")
 
     def runs(self) -> bool:
         return self.engine.store.find("busy").state is JobState.RUNNING

@@ -15,7 +15,7 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from tests.criu_variants import criu_of
-from tests.engine import Engine, consecutive, eventually
+from tests.engine import Engine, consecutive, eventually, whole_lines
 
 pytestmark = pytest.mark.root
 
@@ -128,7 +128,7 @@ def test_a_tree_with_pipes_and_files_in_memory(engine: Engine) -> None:
         with output.open("wb") as file:
             script = start(engine, path, stdout=file)
         eventually("it goes on", lambda: output.read_bytes().count(b"\n") > 5 or script.poll() is not None)
-        lines = output.read_text().splitlines()
+        lines = whole_lines(output.read_text())
         assert consecutive(lines[:5])
         assert int(lines[0]) <= seen
         again = start(engine, path, stderr=subprocess.PIPE)
@@ -148,8 +148,10 @@ def test_a_tree_with_pipes_and_files_in_memory(engine: Engine) -> None:
 
 def test_a_job_that_watches_its_stdout_with_epoll_is_not_exported(engine: Engine) -> None:
     """Its log would be a file, which epoll refuses."""
-    script = "import select; e = select.epoll(); e.register(1, select.EPOLLET); print('up'); e.poll()"
-    engine.job("job", [sys.executable, "-u", "-c", script])
+    script = (
+        "import select; e = select.epoll(); e.register(1, select.EPOLLET); print('up', flush=True); e.poll()"
+    )
+    engine.job("job", [sys.executable, "-c", script])
     log = engine.state / "jobs/job/0/output.log"
     eventually("it is up", log.read_bytes)
     engine.ok("take", "job", "--stop")

@@ -32,7 +32,7 @@ while True:
 def start(engine: Engine) -> tuple[Path, Path]:
     out, data = engine.folder / "out.txt", engine.folder / "data.txt"
     data.write_text("input")
-    engine.job("writer", [sys.executable, "-u", "-c", WRITER, out, data])
+    engine.job("writer", [sys.executable, "-c", WRITER, out, data])
     eventually("it writes", lambda: out.exists() and out.read_text().count("\n") > 10)
     return out, data
 
@@ -199,7 +199,7 @@ while True:
     if n % 100 == 0: print(n, flush=True)
     time.sleep(0.0001)
 """
-    engine.job("board", [sys.executable, "-u", "-c", code])
+    engine.job("board", [sys.executable, "-c", code])
     engine.wait_lines("board", 5)
     engine.take("board")
     engine.wait_lines("board", 5)
@@ -220,7 +220,7 @@ while True:
 def test_a_name_that_is_not_utf_8(engine: Engine) -> None:
     out, data = (engine.folder / os.fsdecode(name) for name in (b"out-\xe9", b"data-\xe9"))
     data.write_text("input")
-    engine.job("writer", [sys.executable, "-u", "-c", WRITER, out, data])
+    engine.job("writer", [sys.executable, "-c", WRITER, out, data])
     eventually("it writes", lambda: out.exists() and out.read_text().count("\n") > 10)
     engine.take("writer", "--stop")
     engine.ok("restore", "latest:writer", "--plan")
@@ -246,7 +246,7 @@ while True:
     print(n, flush=True); n += 1; time.sleep(0.02)
 """
     try:
-        engine.job("sparse", [sys.executable, "-u", "-c", code])
+        engine.job("sparse", [sys.executable, "-c", code])
         engine.wait_lines("sparse", 3)
         engine.take("sparse")
         engine.stop("sparse")
@@ -298,7 +298,7 @@ def test_a_port_in_use_is_a_refusal(engine: Engine) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     code = f"import socket, time; s = socket.create_server(('127.0.0.1', {port}))\n"
-    engine.job("server", [sys.executable, "-u", "-c", code + COUNTER])
+    engine.job("server", [sys.executable, "-c", code + COUNTER])
     engine.wait_lines("server", 3)
     engine.take("server")
     engine.stop("server")

@@ -15,7 +15,7 @@ import pytest
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests import fake_gpu
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.fake_gpu import uuid
 from tests.release.conftest import newest, oldest  # noqa: F401
 from tests.release.installation import Command, Installation
@@ -62,7 +62,7 @@ class Arenas(GpuEngine):
         return [member.pid for member in living if procfs.read_stat(member.pid).comm == "fake_job"]
 
     def calls(self) -> list[str]:
-        return self.journal.read_text().splitlines()
+        return whole_lines(self.journal.read_text())
 
     def helpers(self, name: str) -> list[int]:
         """This test's processes of that name: their logs are in its folder."""

@@ -35,7 +35,7 @@ while True: time.sleep(0.01)
 
 def test_a_job_that_is_a_subreaper(engine: Engine) -> None:
     """Its shadows become its own children."""
-    engine.job("reaper", [sys.executable, "-u", "-c", SUBREAPER])
+    engine.job("reaper", [sys.executable, "-c", SUBREAPER])
     engine.wait_lines("reaper", 3)
     for _ in range(3):
         engine.take("reaper")

@@ -20,7 +20,7 @@ import pytest
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from tests.criu_variants import Variant, criu_of
-from tests.engine import COMMAND, Done, Engine, eventually
+from tests.engine import COMMAND, Done, Engine, eventually, whole_lines
 from tests.mover import Job, Move
 from tests.programs.trial import INSTALLED
 
@@ -231,7 +231,7 @@ def test_they_move_with_the_job(criu_variant: Variant) -> None:
         old, new = move.park()
         move.settle(new, old)
         os.kill(job.root, signal.SIGUSR1)
-        lines = eventually("it answers", lambda: job.log.read_text().splitlines()[1:])
+        lines = eventually("it answers", lambda: whole_lines(job.log.read_text())[1:])
         assert_own_files(before, json.loads(lines[0]))
 
 

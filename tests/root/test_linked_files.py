@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 
 pytestmark = pytest.mark.root
 
@@ -39,7 +39,7 @@ while True:
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
 def test_a_worker_started_after_the_restore_has_the_same_lock(engine: Engine, method: str) -> None:
     """With `fork` the semaphore has no name at all, with the others it is a named one."""
-    engine.job("locks", [sys.executable, "-u", LOCKS, method, engine.folder])
+    engine.job("locks", [sys.executable, LOCKS, method, engine.folder])
     eventually("the lock is held", lambda: engine.log("locks"))
     engine.take("locks", "--stop")
     assert not list(SHARED_MEMORY.glob("link_remap.*"))
@@ -56,7 +56,7 @@ def test_a_worker_started_after_the_restore_has_the_same_lock(engine: Engine, me
 
 def files_job(engine: Engine, other: Path, mode: str = "") -> Path:
     kept = engine.folder / "kept"
-    engine.job("files", ["env", f"MODE={mode}", sys.executable, "-u", "-c", FILES, kept, other])
+    engine.job("files", ["env", f"MODE={mode}", sys.executable, "-c", FILES, kept, other])
     engine.wait_lines("files", 3)
     return kept
 
@@ -69,9 +69,9 @@ def test_a_file_is_restored_by_the_name_that_it_has_left(engine: Engine) -> None
     size = other.stat().st_size
     eventually("it writes on", lambda: other.stat().st_size > size)
     engine.stop("files")
-    assert other.read_text().splitlines() == [
+    assert whole_lines(other.read_text()) == [
         "kept",
-        *map(str, range(len(other.read_text().splitlines()) - 1)),
+        *map(str, range(len(whole_lines(other.read_text())) - 1)),
     ]
 
 

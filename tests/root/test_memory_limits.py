@@ -55,7 +55,7 @@ def group() -> Iterator[Path]:
 
 def writer_at_its_limit(engine: Engine, group: Path, more: float = 0.25) -> None:
     """Start a job that may use a quarter more than it does."""
-    engine.job("writer", inside(group, [sys.executable, "-u", "-c", WRITER, engine.folder / "slowly"]))
+    engine.job("writer", inside(group, [sys.executable, "-c", WRITER, engine.folder / "slowly"]))
     engine.wait_lines("writer", 2)
     limit_memory(group, int(memory_used(group) * (1 + more)))
 
@@ -143,7 +143,7 @@ def test_the_kernel_kills_the_shadow_and_not_the_job(
 
 def test_a_clone_that_does_not_fit_is_not_tried(engine: Engine, group: Path) -> None:
     """Page tables are charged to the job; there is no shadow yet that could be killed for them."""
-    engine.job("spread", inside(group, [sys.executable, "-u", "-c", SPREAD]))
+    engine.job("spread", inside(group, [sys.executable, "-c", SPREAD]))
     engine.wait_lines("spread", 3)
     limit_memory(group, memory_used(group) + 10 * MIB)
     assert "clone-headroom" in [f["code"] for f in engine.findings("spread")]

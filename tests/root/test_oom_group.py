@@ -80,7 +80,7 @@ def group(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def start_writer(engine: Engine, group: Path, spare_mib: int) -> int:
-    engine.job("job", inside(group, [sys.executable, "-u", "-c", WRITER]))
+    engine.job("job", inside(group, [sys.executable, "-c", WRITER]))
     engine.wait_lines("job", 2)
     limit_memory(group, limit := memory_used(group) + spare_mib * MIB)
     return limit

@@ -26,7 +26,7 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 
 def test_nothing_is_imported(engine: Engine, tmp_path: Path) -> None:
     """The first use of a message of criu's images takes milliseconds."""
-    engine.job("job", [sys.executable, "-u", "-c", JOB], cwd=tmp_path)
+    engine.job("job", [sys.executable, "-c", JOB], cwd=tmp_path)
     engine.wait_lines("job", 3)
     done = subprocess.run(
         [sys.executable, PAUSE_MODULES, "take", "job"],

@@ -62,7 +62,7 @@ def snapshots(engine: Engine, job: str = "counter") -> list[str]:
 
 def test_the_runner_is_killed_at_each_step_of_a_take(engine: Engine) -> None:
     """With its take, as systemd does it, or alone; its successor takes at once what was cut off."""
-    engine.job("counter", [sys.executable, "-u", "-c", COUNTER], cwd=Path("/"))
+    engine.job("counter", [sys.executable, "-c", COUNTER], cwd=Path("/"))
     engine.wait_lines("counter", 3)
     file = policy(engine, schedule="{every: 1d, start_after: 0}")
     moments = ["stop", "skeleton", "shadow", "streams"]
@@ -141,7 +141,7 @@ def test_a_full_store_and_a_job_that_ends(engine: Engine) -> None:
 def test_a_job_goes_on_where_it_was_or_starts(engine: Engine) -> None:
     """What a batch script does, with a notice before the node goes away."""
     words = ["resume-or-run", "--job-id", "counter", "--json"]
-    command = ["--", sys.executable, "-u", "-c", COUNTER]
+    command = ["--", sys.executable, "-c", COUNTER]
     saving = engine.start(
         *words,
         "--on-signal",
@@ -174,7 +174,7 @@ def test_it_stands_for_the_job(engine: Engine) -> None:
     """For a scheduler: what the job prints, its end by SIGTERM and its status are those of the command; and
     that it was saved, whoever did it."""
     code = COUNTER.replace("for n", "import signal, sys\nsignal.signal(15, lambda *_: sys.exit(4))\nfor n")
-    words = ["resume-or-run", "--job-id", "counter", "--", sys.executable, "-u", "-c", code]
+    words = ["resume-or-run", "--job-id", "counter", "--", sys.executable, "-c", code]
     with engine.start(*words, stdout=subprocess.PIPE, text=True) as saved:
         eventually("it begins", lambda: engine.store.knows("counter"))
         engine.wait_lines("counter", 3)
@@ -206,7 +206,7 @@ def test_a_drill_leaves_no_trace(engine: Engine) -> None:
     )
     place = engine.folder / "place"
     place.mkdir()
-    engine.job("counter", [sys.executable, "-u", "-c", code], cwd=place)
+    engine.job("counter", [sys.executable, "-c", code], cwd=place)
     engine.wait_lines("counter", 3)
     engine.take("counter")
     report = engine.ok("drill", "latest:counter", "--for", "1s", "--json").json
@@ -229,7 +229,7 @@ def test_a_drill_tells_what_is_wrong(engine: Engine) -> None:
         "while os.stat('/dev/shm').st_dev == inode: print(0, flush=True); time.sleep(0.02)\n"
         "sys.exit('this is another machine')"
     )
-    engine.job("fussy", [sys.executable, "-u", "-c", code])
+    engine.job("fussy", [sys.executable, "-c", code])
     engine.wait_lines("fussy", 3)
     engine.take("fussy")
     done = engine.run("drill", "latest:fussy", "--for", "20s", "--json")

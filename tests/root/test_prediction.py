@@ -103,7 +103,7 @@ def huge_bytes(engine: Engine, name: str) -> int:
 
 
 def test_collapse(engine: Engine) -> None:
-    engine.job("loose", [sys.executable, "-u", "-c", LOOSE])
+    engine.job("loose", [sys.executable, "-c", LOOSE])
     engine.wait_lines("loose", 60)
     before = huge_bytes(engine, "loose")
     plan = engine.ok("take", "loose", "--plan", "--collapse", "--json").json
@@ -140,9 +140,7 @@ def test_collapse(engine: Engine) -> None:
 
 def test_a_job_that_forbids_huge_pages(engine: Engine, tmp_path: Path) -> None:
     """The kernel refuses; the take is made all the same, and says how often."""
-    engine.job(
-        "fast", [sys.executable, "-u", "-c", LOOSE.replace("made.madvise(mmap.MADV_HUGEPAGE)", "pass")]
-    )
+    engine.job("fast", [sys.executable, "-c", LOOSE.replace("made.madvise(mmap.MADV_HUGEPAGE)", "pass")])
     engine.wait_lines("fast", 3)
     did = engine.take("fast", "--collapse")["collapse"]
     assert did["failed"]["EINVAL"] >= 30

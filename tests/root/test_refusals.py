@@ -49,7 +49,7 @@ def refused(engine: Engine, job: str, *words: str) -> str:
 
 
 def test_io_uring_is_refused_with_pid_descriptor_and_fix(engine: Engine) -> None:
-    engine.job("ring", [sys.executable, "-u", "-c", IO_URING + COUNT], "--allow-io-uring")
+    engine.job("ring", [sys.executable, "-c", IO_URING + COUNT], "--allow-io-uring")
     refused(engine, "ring", "io_uring", "fd 3", f"pid {engine.root('ring')}", "cw-snapshot run", "cw-standby")
 
 
@@ -63,7 +63,7 @@ def test_io_uring_does_not_exist_for_a_job(engine: Engine) -> None:
 def test_a_foreign_device_is_refused(engine: Engine) -> None:
     if not Path("/dev/fuse").exists():
         os.mknod("/dev/fuse", 0o20600, os.makedev(10, 229))
-    engine.job("fuse", [sys.executable, "-u", "-c", FUSE + COUNT])
+    engine.job("fuse", [sys.executable, "-c", FUSE + COUNT])
     refused(engine, "fuse", "/dev/fuse", "fd 3")
 
 
@@ -71,7 +71,7 @@ def test_a_session_from_outside_is_refused(engine: Engine) -> None:
     """As of what `nsenter --pid` started in a container."""
     log = engine.folder / "session.log"
     with log.open("wb") as file:
-        job = [sys.executable, "-u", "-c", "import time\n" + COUNT]
+        job = [sys.executable, "-c", "import time\n" + COUNT]
         command = ["unshare", "--pid", "--kill-child", "--", *job]
         outer = engine.other_process(command, stdout=file, stdin=-3)
     eventually("it runs", lambda: log.read_text().count("\n") > 3)
@@ -109,7 +109,7 @@ def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         code = f"import socket, time; s = socket.create_connection(('127.0.0.1', {port}))\n"
-        engine.job("client", [sys.executable, "-u", "-c", code + COUNT])
+        engine.job("client", [sys.executable, "-c", code + COUNT])
         accepted, _ = server.accept()
         with accepted:
             (finding,) = engine.findings("client")
@@ -133,7 +133,7 @@ def test_a_file_in_memory_that_is_too_large_is_refused(engine: Engine) -> None:
     path = Path(f"/dev/shm/cw-large-{os.getpid()}")
     code = f"import time\nf = open({str(path)!r}, 'wb'); f.truncate(1 << 45)\n"
     try:
-        engine.job("sparse", [sys.executable, "-u", "-c", code + COUNT])
+        engine.job("sparse", [sys.executable, "-c", code + COUNT])
         refused(engine, "sparse", f"fd 3 -> {path}", str(1 << 45), f"pid {engine.root('sparse')}")
     finally:
         path.unlink()
@@ -161,7 +161,7 @@ def test_a_process_that_lives_elsewhere(
     try:
         child = [*around, sys.executable, "-c", "import time; time.sleep(600)"]
         start = f"import subprocess, time; p = subprocess.Popen({child!r})\n"
-        engine.job("elsewhere", [sys.executable, "-u", "-c", start + COUNT])
+        engine.job("elsewhere", [sys.executable, "-c", start + COUNT])
         engine.wait_lines("elsewhere", 20)
         findings = engine.findings("elsewhere")
         if not code:
@@ -196,7 +196,7 @@ def test_mounts_of_a_root_s_own_are_refused(engine: Engine) -> None:
 
 def test_a_shell_that_would_see_its_job_stop_is_refused(engine: Engine) -> None:
     log = engine.folder / "fg.log"
-    count = f"{sys.executable} -u -c 'import time\n{COUNT}' > {log} 2>&1 < /dev/null"
+    count = f"{sys.executable} -c 'import time\n{COUNT}' > {log} 2>&1 < /dev/null"
     script = f"set -m\n{count} &\nfg\necho left\n"
     shell = engine.other_process(["bash", "-c", script], stdin=-3, stdout=subprocess.PIPE, stderr=-3)
     eventually("it counts", lambda: log.exists() and log.read_text().count("\n") > 3)
@@ -216,7 +216,7 @@ def test_pid_1_is_refused(engine: Engine) -> None:
 
 
 def test_a_plan_tells_a_refusal_by_its_status(engine: Engine) -> None:
-    engine.job("ring", [sys.executable, "-u", "-c", IO_URING + COUNT], "--allow-io-uring")
+    engine.job("ring", [sys.executable, "-c", IO_URING + COUNT], "--allow-io-uring")
     eventually("it has its ring", lambda: engine.log("ring"))
     assert engine.run("take", "ring", "--plan").code == 3
 
@@ -231,7 +231,7 @@ def test_a_name_that_is_taken(engine: Engine) -> None:
 
 
 def test_force_tries_and_undoes(engine: Engine) -> None:
-    engine.job("ring", [sys.executable, "-u", "-c", IO_URING + COUNT], "--allow-io-uring")
+    engine.job("ring", [sys.executable, "-c", IO_URING + COUNT], "--allow-io-uring")
     engine.wait_lines("ring", 3)
     done = engine.run("take", "ring", "--force", "--json")
     assert done.code == 4, done.err

@@ -55,7 +55,7 @@ def with_small_tmpfs(engine: Engine, size: str, *command: str | Path) -> subproc
 
 
 def test_a_tmpfs_that_is_too_small_is_refused_with_numbers(engine: Engine) -> None:
-    engine.job("sharing", [sys.executable, "-u", "-c", SHARING])
+    engine.job("sharing", [sys.executable, "-c", SHARING])
     engine.wait_lines("sharing", 3)
     done = with_small_tmpfs(engine, "32M", COMMAND, "take", "sharing", "--json")
     assert done.returncode == 3, done.stdout
@@ -69,7 +69,7 @@ def test_a_tmpfs_that_is_too_small_is_refused_with_numbers(engine: Engine) -> No
 
 @pytest.mark.parametrize("phase", ["open", "stop", "skeleton"])
 def test_a_tmpfs_that_fills_up_in_the_pause_costs_the_snapshot(engine: Engine, phase: str) -> None:
-    engine.job("sharing", [sys.executable, "-u", "-c", SHARING])
+    engine.job("sharing", [sys.executable, "-c", SHARING])
     engine.wait_lines("sharing", 3)
     words = [sys.executable, "-c", FILL_AT, phase, "take", "sharing", "--json"]
     done = with_small_tmpfs(engine, "96M", *words)
@@ -110,7 +110,7 @@ def test_shadows_do_not_count_against_the_job_s_pids_limit(engine: Engine) -> No
 def test_a_user_at_the_limit_of_processes(engine: Engine) -> None:
     """RLIMIT_NPROC counts all tasks of a user; a clone that it forbids is done without."""
     limited = "import resource; resource.setrlimit(resource.RLIMIT_NPROC, (1, 1))\n"
-    engine.job("user", [PYTHON, "-u", "-c", limited + SHARING], "--user", "nobody", cwd=Path("/"))
+    engine.job("user", [PYTHON, "-c", limited + SHARING], "--user", "nobody", cwd=Path("/"))
     engine.wait_lines("user", 3)
     report = engine.take("user")
     assert len(report["without_shadow"]) == 1
@@ -140,7 +140,7 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 
 def test_pinned_memory_counts_as_pause(engine: Engine) -> None:
     """A fork copies it: 1 s a GiB."""
-    engine.job("pinned", [*COUNTING_PINS, sys.executable, "-u", "-c", PINNED], "--allow-io-uring")
+    engine.job("pinned", [*COUNTING_PINS, sys.executable, "-c", PINNED], "--allow-io-uring")
     engine.wait_lines("pinned", 3)
     pinned = procfs.status_bytes(procfs.status(engine.root("pinned")), "VmPin")
     assert pinned >= 1 << 20, "the kernel counts it"

@@ -42,7 +42,7 @@ def paused_and_gone(root: int, name: str) -> Iterator[TreeTake]:
 
 # -- shells with job control, children, zombies ------------------------------------------
 
-SHELL = f"set -m; {sys.executable} -u -c '{COUNTER}' & wait; echo left"
+SHELL = f"set -m; {sys.executable} -c '{COUNTER}' & wait; echo left"
 
 
 @pytest.mark.timeout(900)
@@ -174,7 +174,7 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 
 
 def test_a_userfaultfd_is_refused(engine: Engine) -> None:
-    engine.job("faults", [sys.executable, "-u", "-c", USERFAULTFD])
+    engine.job("faults", [sys.executable, "-c", USERFAULTFD])
     engine.wait_lines("faults", 3)
     done = engine.run("take", "faults", "--json")
     assert done.code == 3
@@ -219,7 +219,7 @@ def continued_after(phase: str, monkeypatch: pytest.MonkeyPatch) -> list[dict[in
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_foreign_sigcont_tears_nothing(engine: Engine, phase: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Skeleton and pages are of one instant, because criu holds the tasks until the shadows are made."""
-    engine.job("instant", [sys.executable, "-u", "-c", ONE_INSTANT, engine.folder / "file"])
+    engine.job("instant", [sys.executable, "-c", ONE_INSTANT, engine.folder / "file"])
     engine.wait_lines("instant", 3)
     seen = continued_after(phase, monkeypatch)
     report = take_here(engine, "instant")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import COUNTER, Engine, consecutive, eventually, states
+from tests.engine import COUNTER, Engine, consecutive, eventually, states, whole_lines
 from tests.take_here import after, take_here
 
 pytestmark = pytest.mark.root
@@ -114,19 +114,17 @@ def test_the_process_that_ps_shows_is_no_tree_of_its_own(engine: Engine) -> None
 def test_a_tree_that_we_did_not_start(engine: Engine) -> None:
     log = engine.folder / "plain.log"
     with log.open("ab") as file:
-        process = engine.other_process(
-            [sys.executable, "-u", "-c", COUNTER], stdout=file, stderr=file, stdin=-3
-        )
+        process = engine.other_process([sys.executable, "-c", COUNTER], stdout=file, stderr=file, stdin=-3)
     eventually("it counts", lambda: log.read_text().count("\n") > 5)
     engine.ok("take", "--pid", str(process.pid), "plain")
     time.sleep(0.2)
     assert process.poll() is None
     process.kill()
     process.wait()
-    before = len(log.read_text().splitlines())
+    before = len(whole_lines(log.read_text()))
     engine.restore("latest:plain")
-    eventually("it counts again", lambda: len(log.read_text().splitlines()) > before + 5)
-    assert consecutive(log.read_text().splitlines()[before:])
+    eventually("it counts again", lambda: len(whole_lines(log.read_text())) > before + 5)
+    assert consecutive(whole_lines(log.read_text())[before:])
 
 
 @pytest.mark.every_criu
@@ -150,10 +148,10 @@ def test_a_job_that_ends_while_its_shadow_is_read(engine: Engine, monkeypatch: p
     code = f"""if True:
         import os, time
         x = bytearray(range(256)) * (1 << 20)
-        print(0)
+        print(0, flush=True)
         while not os.path.exists({str(end)!r}): time.sleep(0.02)
         print(len(x))"""
-    engine.job("short", [sys.executable, "-u", "-c", code])
+    engine.job("short", [sys.executable, "-c", code])
     eventually("it began", lambda: engine.log("short") == ["0"])
     root = engine.root("short")
     after(monkeypatch, "streams", lambda: os.kill(root, signal.SIGKILL))
@@ -192,10 +190,10 @@ def test_output_of_a_process_that_others_had_started(engine: Engine) -> None:
     engine.ok("take", "loose", "--pid", str(job.pid))
     job.kill()
     job.wait()
-    before = len(output.read_text().splitlines())
+    before = len(whole_lines(output.read_text()))
     done = engine.ok("restore", "latest:loose")
     assert "goes where it went before" in done.err
-    eventually("it goes on", lambda: len(output.read_text().splitlines()) > before + 5)
+    eventually("it goes on", lambda: len(whole_lines(output.read_text())) > before + 5)
     assert engine.log("loose") == []
 
 
@@ -210,7 +208,7 @@ while True: print(hashlib.sha256(area).hexdigest(), flush=True); time.sleep(0.2)
 
 def test_memory_that_asked_for_huge_pages_is_restored_onto_them(engine: Engine) -> None:
     """criu gives the advice again before we write, so the kernel faults once for 2 MiB."""
-    engine.job("huge", [sys.executable, "-u", "-c", HUGE])
+    engine.job("huge", [sys.executable, "-c", HUGE])
     engine.wait_lines("huge", 1)
     before = procfs.anonymous_huge_bytes(engine.root("huge"))
     engine.take("huge", "--stop")

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.tuning import tcp_options
 from cw_snapshot.snapshot.tuning.records import TcpOptions
 from tests.criu_variants import Variant, criu_of
-from tests.engine import Engine, eventually
+from tests.engine import Engine, eventually, whole_lines
 from tests.mover import Job, Move
 from tests.users import Users
 
@@ -99,7 +99,7 @@ def test_a_pinned_job_stays_inside_an_allocation_with_other_numbers(engine: Engi
 def test_a_move_keeps_all_and_its_plan_warns(built: dict[str, Path], criu_variant: Variant) -> None:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         job = Job(Path(folder), [str(built["tuned"])], criu_of(criu_variant), cleanup)
-        before, move = told(lambda: job.log.read_text().splitlines()), Move(job)
+        before, move = told(lambda: whole_lines(job.log.read_text())), Move(job)
         outline = move.departure.requirements()
         assert check_target(outline, AddressMap({}), job.criu) == []
         with allocation(CPUS[:1]):
@@ -110,7 +110,7 @@ def test_a_move_keeps_all_and_its_plan_warns(built: dict[str, Path], criu_varian
         move.skeleton()
         old, new = move.park()
         move.settle(new, old)
-        assert told(lambda: job.log.read_text().splitlines()) == before
+        assert told(lambda: whole_lines(job.log.read_text())) == before
         assert coredump_filter(job.root) == 0x11
 
 

@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limi
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import COUNTER, Engine, consecutive, eventually
+from tests.engine import COUNTER, Engine, consecutive, eventually, whole_lines
 from tests.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
@@ -40,7 +40,7 @@ while True:
     deleted.seek(0); deleted.write(b'%d' % n); deleted.seek(0)
     assert deleted.read(20).startswith(b'%d' % n)
     print(n, flush=True); n += 1
-    if n == 1000000: print(os.read(reader, 100))
+    if n == 1000000: print(os.read(reader, 100), flush=True)
     time.sleep(0.02)
 """
 
@@ -58,7 +58,7 @@ def comes_back(engine: Engine, job: str) -> None:
 @pytest.mark.every_criu
 def test_a_job_of_another_user(engine: Engine) -> None:
     """Also without CAP_SYS_RESOURCE, where prlimit(2) refuses across uids."""
-    engine.job("users", [PYTHON, "-u", "-c", SHARED], "--user", "nobody", cwd=Path("/"))
+    engine.job("users", [PYTHON, "-c", SHARED], "--user", "nobody", cwd=Path("/"))
     engine.wait_lines("users", 3)
     uid = procfs.status(engine.root("users"))["Uid"].split()
     assert set(uid) == {"65534"}
@@ -70,7 +70,7 @@ def test_a_job_of_another_user(engine: Engine) -> None:
 
 @pytest.mark.every_criu
 def test_unlinked_files_pipes_and_shared_memory(engine: Engine) -> None:
-    engine.job("shared", [PYTHON, "-u", "-c", SHARED])
+    engine.job("shared", [PYTHON, "-c", SHARED])
     comes_back(engine, "shared")
 
 
@@ -90,7 +90,7 @@ while True:
 def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> None:
     """A ghost that an earlier restore has left is in criu's way; a failed one leaves none."""
     folder, path = engine.folder / "folder", engine.folder / "deleted"
-    engine.job("unlinked", [PYTHON, "-u", "-c", CONNECT + UNLINKED, folder, path])
+    engine.job("unlinked", [PYTHON, "-c", CONNECT + UNLINKED, folder, path])
     ports = engine.wait_lines("unlinked", 5)[0]
     engine.take("unlinked")
     engine.stop("unlinked")
@@ -115,7 +115,7 @@ def test_deleted_files_and_folders_and_a_restore_that_failed(engine: Engine) -> 
 
 def test_stdout_that_was_a_pipe_to_the_outside(engine: Engine) -> None:
     process = engine.other_process(
-        [PYTHON, "-u", "-c", COUNTER],
+        [PYTHON, "-c", COUNTER],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -154,7 +154,7 @@ while True:
     client.sendall(b'%8d' % n); assert int(peer.recv(8)) == n
     print(n, flush=True); n += 1; time.sleep(0.02)
 """
-    engine.job("many", [sys.executable, "-u", "-c", code])
+    engine.job("many", [sys.executable, "-c", code])
     comes_back(engine, "many")
 
 
@@ -171,9 +171,7 @@ def test_hostile_modules_where_the_command_is_started(engine: Engine) -> None:
         assert done.code in (0, 20), done.err
         assert "hostile code ran" not in done.out + done.err
     # The job itself gets the environment as it is: it is the user's business.
-    engine.ok(
-        "run", "--job-id", "there", "--", PYTHON, "-I", "-u", "-c", COUNTER, cwd=hostile, env=environment
-    )
+    engine.ok("run", "--job-id", "there", "--", PYTHON, "-I", "-c", COUNTER, cwd=hostile, env=environment)
     engine.wait_lines("there", 3)
     engine.ok("take", "there", cwd=hostile, env=environment)
 
@@ -192,15 +190,15 @@ def sleeper_at(pid: int) -> subprocess.Popen[bytes] | None:
 def test_old_pids_that_are_in_use(engine: Engine) -> None:
     log = engine.folder / "plain.log"
     with log.open("ab") as file:
-        process = engine.other_process([PYTHON, "-u", "-c", COUNTER], stdout=file, stdin=-3)
+        process = engine.other_process([PYTHON, "-c", COUNTER], stdout=file, stdin=-3)
     eventually("it counts", lambda: log.read_text().count("\n") > 5)
     engine.ok("take", "--pid", str(process.pid), "plain", "--stop")
     process.wait()
     squatter = eventually("the old pid belongs to a stranger", lambda: sleeper_at(process.pid))
-    before = len(log.read_text().splitlines())
+    before = len(whole_lines(log.read_text()))
     try:
         engine.restore("latest:plain")
-        eventually("it counts again", lambda: len(log.read_text().splitlines()) > before + 5)
+        eventually("it counts again", lambda: len(whole_lines(log.read_text())) > before + 5)
         assert squatter.poll() is None
     finally:
         squatter.kill()
