@@ -28,6 +28,7 @@ _ROOM_FOR_ARGUMENTS = " " * 4096
 """A fork overwrites the server's command line with its own."""
 _ENVIRONMENT = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
 """The server's, from before any test has changed ours. numpy's threads would make forking unsafe."""
+_ENVIRONMENT.pop("PYTHONUNBUFFERED", None)  # as conftest.py does, but after importing us
 
 address: str | None = None
 """The server's socket, while the current test uses forks."""
