@@ -1,5 +1,5 @@
 """The main job on a virtual cluster: train on two nodes, move one to a spare, take, train on, kill, destroy
-the nodes, restore on two others, and compare the losses bit by bit.
+the nodes, restore on two others, lose one of those without losing a step, and compare the losses bit by bit.
 
 Drives the command line as a user would. The nodes of a lab are network namespaces of one machine; what
 would be different on another machine besides the addresses is made different: the job's files in /dev/shm
@@ -68,11 +68,11 @@ class Demo:
             raise DemoError(f"cw-snapshot {words[0]}: exit status {done.returncode}\n{done.stdout}")
         return json.loads(done.stdout) if "--json" in words else done.stdout
 
-    def train(self, job: str, out: Path) -> None:
+    def train(self, job: str, out: Path, *options: str) -> None:
         script = [str(TRAIN), "--out", str(out), "--board", "--steps", str(self.steps)]
         script += ["--slow-while", str(self.unfinished)]
         launcher = [str(BIN / "torchrun"), "--nproc-per-node", "1"]
-        self.command("run", "--job-id", job, "--nodes", "n1,n2", "--", *launcher, *script)
+        self.command("run", "--job-id", job, "--nodes", "n1,n2", *options, "--", *launcher, *script)
 
     def ended(self, out: Path) -> bool:
         """Whether both ranks have written their last line."""
@@ -107,19 +107,21 @@ class Demo:
         logs = (labs.FOLDER / self.lab).glob("nodes/*/trees/*/jobs/*/*/output.log")
         return "\n".join(f"== {path}\n{path.read_text(errors='replace')}" for path in sorted(logs))
 
+    def own_labs(self) -> list[labs.Lab]:
+        """Ours, if it exists. `labs.find` does not find one with destroyed nodes."""
+        return [lab for lab in labs.list_labs() if lab.name == self.lab]
+
     def processes(self) -> list[int]:
         """PIDs of what runs on the nodes but their agents and the agents' spawners."""
-        for lab in labs.list_labs():  # also with nodes that were destroyed, which `find` does not find
-            if lab.name == self.lab:
-                agents = {int(path.read_text()) for path in lab.folder.glob("nodes/*/agent.pid")}
-                nodes = [node.namespace for node in lab.plan.members]
-                found = namespaces.processes(nodes)
-                return sorted(pid for pid in found.keys() - agents if found[pid] != "cw-spawner")
+        for lab in self.own_labs():
+            agents = {int(path.read_text()) for path in lab.folder.glob("nodes/*/agent.pid")}
+            found = namespaces.processes([node.namespace for node in lab.plan.members])
+            return sorted(pid for pid in found.keys() - agents if found[pid] != "cw-spawner")
         return []
 
     def destroy(self, *names: str) -> None:
         """Power off nodes: everything on them is killed, their agents too, and their namespaces go."""
-        lab = labs.find(self.lab)
+        [lab] = self.own_labs()
         gone = [lab.node(name).namespace for name in names]
         namespaces.kill_processes(gone, timedelta(seconds=20))
         namespaces.delete(gone)
@@ -173,6 +175,8 @@ def split(lines: dict[int, list[list[str]]]) -> tuple[Losses, Losses, dict[int, 
     """Losses before the restore and after, and the final parameter hash of each rank.
 
     A restored rank appends to its file from the step of the snapshot: the steps count back there.
+
+    :raises DemoError: a step that was run again after the restore has another loss.
     """
     before: Losses = {}
     after: Losses = {}
@@ -185,7 +189,8 @@ def split(lines: dict[int, list[list[str]]]) -> tuple[Losses, Losses, dict[int, 
                 continue
             if int(step) <= last:
                 target = after
-            target[rank, int(step)] = value
+            if target.setdefault((rank, int(step)), value) != value:
+                raise DemoError(f"rank {rank} has two losses for step {step}")
             last = int(step)
     return before, after, final
 
@@ -199,6 +204,15 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
         row = [losses.get(key, "") for losses in (reference, before, after)]
         print(f"{key[0]:>4} {key[1]:>5}  {row[0]:22} {row[1]:22} {row[2]:22}")
     return sum(reference.get(k) != v for losses in (before, after) for k, v in losses.items())
+
+
+def lose_a_node(demo: Demo, out: Path, step: int) -> None:
+    demo.wait(f"step {step}", out, lambda: demo.step(out) >= step)
+    print("\n-- one node dies: the other has the newest weights, so the job skips to the step of the death")
+    demo.destroy("n4")
+    print(said := demo.command("recover", JOB, "--to", "n2", "--assume-dead", "n4"), end="")
+    if "  0 steps lost" not in said:
+        raise DemoError("the recovery has lost steps")
 
 
 def show(demo: Demo, stack: ExitStack) -> None:
@@ -218,7 +232,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
 
     print("\n-- the same again: while it trains, empty a node and take a snapshot")
     demo.unfinished.touch()
-    demo.train(JOB, out)
+    demo.train(JOB, out, "--same-step")
     demo.wait("step 20", out, lambda: demo.step(out) >= 20)
     # A busy machine must not fail the demo.
     print(demo.command("migrate", JOB, "--from", "n2", "--to", "n5", "--max-pause", "60s"), end="")
@@ -237,7 +251,6 @@ def show(demo: Demo, stack: ExitStack) -> None:
     pids = demo.processes()
     files = shared_memory_files(pids)
     demo.destroy("n1", "n5")
-    demo.unfinished.unlink()
     moved = stack.enter_context(moved_aside(files))
     strangers = stack.enter_context(occupied(pids))
     print(
@@ -251,6 +264,8 @@ def show(demo: Demo, stack: ExitStack) -> None:
         moves = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items())
         print(f"{tree['from']} -> {tree['to']}: {moves}")
     print(f"runs again after {time.monotonic() - restoring:.1f} s")
+    lose_a_node(demo, out, later + 10)
+    demo.unfinished.unlink()
     demo.wait("its end", out, lambda: demo.ended(out))
 
     before, after, final = split(demo.lines(out))

@@ -23,6 +23,8 @@ static const char help[] =
 	"                     SLURM_NODEID). From N on it is a spare, which waits for any tree.\n"
 	"  --stay             If another container or its node is lost, stay, and have the job rolled\n"
 	"                     back in this container. Give it to all of the job's containers.\n"
+	"  --same-step        With --stay: journal the steps of a data-parallel torch job, so that it\n"
+	"                     loses none of them then.\n"
 	"  --label KEY=VALUE  A label for policies; may be repeated.\n"
 	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
@@ -55,6 +57,7 @@ static const struct option known[] = {
 	{ "grace", required_argument, NULL, GRACE },
 	{ "files", required_argument, NULL, FOR_AGENT },
 	{ "gpu", no_argument, NULL, FOR_AGENT },
+	{ "same-step", no_argument, NULL, FOR_AGENT },
 	{ "on-signal", required_argument, NULL, ON_SIGNAL },
 	{ "wait", required_argument, NULL, WAIT },
 	{ "socket", required_argument, NULL, SOCKET },

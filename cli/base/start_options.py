@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import wraps
@@ -16,7 +17,7 @@ from cw_snapshot.coordinator import caller_context, slurm_allocation
 from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
-from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration, parse_variables
@@ -68,6 +69,15 @@ _OPTIONS = (
 )
 
 
+def _policy_asks_same_step(context: CommandContext, job: str, labels: dict[str, str]) -> bool:
+    from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
+
+    selected_by = slurm_allocation.with_allocation_labels(labels, os.environ)
+    if policy := same_step_policy(context.settings, job, selected_by):
+        note(f"note: policy {policy} turns on --same-step, if the job starts from the beginning")
+    return bool(policy)
+
+
 def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that `run` and `resume-or-run` share to a command. It receives their values as a
     :class:`StartRequest` and `nodes`.
@@ -99,10 +109,13 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
                 str(caller_context.ordinary_uid()),
                 Path(f"/proc/self/fd/{around.folder}").readlink(),
             )
+        job, labelled = check_name("job id", job_id), parse_labels(labels)
+        if not same_step and len(others["nodes"] or ()) > 1:
+            same_step = _policy_asks_same_step(context, job, labelled)
         request = StartRequest(
-            job=check_name("job id", job_id),
+            job=job,
             command=cmd,
-            labels=parse_labels((*labels, f"{SAME_STEP_LABEL}=on") if same_step else labels),
+            labels=with_same_step(labelled, on=same_step),
             nproc_per_node=nproc_per_node,
             user=user,
             folder=absolute(folder),

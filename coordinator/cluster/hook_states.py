@@ -26,15 +26,16 @@ def readiness(job: ClusterJob, cluster: Cluster) -> str:
     return "ready"
 
 
-def has_unskippable_step(job: ClusterJob, cluster: Cluster) -> bool:
-    """Return whether a take would now spare a recovery from computing steps.
+def policy_view(job: ClusterJob, cluster: Cluster) -> tuple[bool, str]:
+    """Return whether a take would now spare a recovery from computing steps, and why a job that has begun to
+    train could skip none.
 
     A policy asks this at each poll, so only the first tree is asked. Its rank 0 saves the checkpoints.
     """
     state = hook_states(replace(job, nodes=job.nodes[:1]), cluster)[0]
-    return (
-        not (isinstance(state, CwError) or state["obstacle"]) and 0 < state["taken_at"] < state["last_stop"]
-    )
+    if isinstance(state, CwError) or not state["ranks"]:
+        return False, ""
+    return not state["obstacle"] and 0 < state["taken_at"] < state["last_stop"], state["obstacle"]
 
 
 def refusing_trees(job: ClusterJob, cluster: Cluster) -> list[int]:

@@ -9,7 +9,6 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.records.jobs.termination import stop
-from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery, SameStepReport
 
 
@@ -22,11 +21,9 @@ def check_replay(
     :param restore: restores the drill's snapshot again, on the same nodes.
     """
     stop(stores[-1], job.id, timedelta())
-    survivors = [
-        TreeRecord(node, tree, job.incarnation, "running") for tree, node in enumerate(job.nodes[:-1])
-    ]
-    replay = SameStepRecovery(job, cluster, job.nodes)
-    replay.rescue(survivors, job.restored_from, job.nodes)
+    replay = SameStepRecovery(job.id, cluster, job.nodes)
+    replay.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
+    replay.begin_copy(job.nodes)
     if replay.report.reason:
         return replay.report
     for store in stores[:-1]:
@@ -34,7 +31,7 @@ def check_replay(
     restore()
     replay.hand_over(job)
     try:
-        replay.await_proof(job)
+        replay.await_proof(job, lambda: False)
     except ReplayBrokenError as error:
         return SameStepReport(reason=str(error))
     return replay.report

@@ -44,11 +44,11 @@ from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
-from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
@@ -182,7 +182,7 @@ def _drill(
     same_step: bool = False,
 ) -> DrillReport:
     ref = commit.ref
-    if same_step and not wants_same_step((summary_of(commit).get("cluster_job") or {}).get("labels", {})):
+    if same_step and not has_hook(commit):
         raise NoReplayError(snapshot=ref.snapshot, why="the job was not started with --same-step")
     check_targets(commit)
     check_free_memory(commit)

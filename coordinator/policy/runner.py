@@ -35,7 +35,8 @@ from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.healer import Healer
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
-from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle, obstacles_of_kind
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle, obstacles_of_kind, same_step_obstacles
+from cw_snapshot.coordinator.policy.jobs.starts import save_selectors
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
@@ -166,6 +167,7 @@ class PolicyRunner:
     """
     _taking_since: dict[str, float] = field(default_factory=dict)
     """By job id, when its take in progress began, on the monotonic clock."""
+    _selectors_saved: tuple[PolicyStateStorage, PolicyDocument] | None = None
     _crowded: bool = False
     """Whether takes are starting late because too many are due at once."""
     _problems: list[str] = field(default_factory=list)
@@ -279,6 +281,13 @@ class PolicyRunner:
             self._reload, self._stamp = False, stamp
             self._reload_policy()
         problems = list[str]()
+        documents = self.deps.election.documents if self.deps.election else self.deps.state_store.documents
+        try:
+            if documents and self._selectors_saved != (documents, self._document):
+                await asyncio.to_thread(save_selectors, documents, self._document)
+                self._selectors_saved = documents, self._document
+        except (CwError, OSError) as error:
+            problems.append(f"it can't be saved which jobs start with --same-step: {error}")
         try:
             jobs = await asyncio.to_thread(self.deps.find_jobs, self.deps.now(), problems.append)
             self._update_timetables(jobs, self.deps.now(), problems.append)
@@ -323,7 +332,7 @@ class PolicyRunner:
         obstacles: dict[str, list[Obstacle]] = {}
         for job in jobs:
             if rules := self._rules.get(job.id):
-                obstacles[job.id] = obstacles_of_kind(job, rules)
+                obstacles[job.id] = obstacles_of_kind(job, rules) + same_step_obstacles(job, rules)
                 for obstacle in obstacles[job.id]:
                     log(f"{job.id}: warning: {obstacle}")
                 with isolate_job_errors(job.id, log):

@@ -116,6 +116,7 @@ def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
         "broken": sorted({node for order in given for node in order.get("broken", ())}),
         "spares": next((order["spares"] for order in reversed(given) if "spares" in order), []),
         "files": next((order["files"] for order in reversed(given) if "files" in order), ""),
+        "no_replay": max(order.get("no_replay", "") for order in given),
     }
 
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages import same_step, topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollbackQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
@@ -27,8 +27,10 @@ from cw_snapshot.coordinator.recovery.container_loss import (
     choose_replacements,
 )
 from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError, doubts_of_kubernetes
+from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import raise_if_interrupted
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8
@@ -174,10 +176,11 @@ class ContainerRollback:
         answers = describe_nodes(self.job, self.cluster.only(found.awake), found.awake).values()
         return any(isinstance(facts, CwError) or facts.restores for facts in answers)
 
-    def end_survivors(self, found: ContainerSurvey) -> None:
-        """Mark the job's trees for a rollback, and kill them. No tree is killed before all are marked."""
-        assert found.loss is not None
-        order, marked = found.loss.order or RollbackOrder(), defaultdict[str, list[tuple[int, int]]](list)
+    def mark_survivors(self, found: ContainerSurvey, no_replay: str = "") -> None:
+        """Mark the job's trees for a rollback. A waiting standby that sees the marks ends them."""
+        order, marked = RollbackOrder(), defaultdict[str, list[tuple[int, int]]](list)
+        order |= (found.loss and found.loss.order) or {}
+        order["no_replay"] = order.get("no_replay") or no_replay
         for one in found.seen:
             if one.has_container:
                 marked[one.node].append((one.tree, one.own_incarnation))
@@ -187,6 +190,11 @@ class ContainerRollback:
                 for node, trees in marked.items()
             }
             answers_of(ask_each(topics.ROLL_BACK, questions))
+
+    def end_survivors(self, found: ContainerSurvey, no_replay: str = "") -> None:
+        """Mark the job's trees for a rollback, and kill them. No tree is killed before all are marked."""
+        self.mark_survivors(found, no_replay)
+        with self.cluster.connect(list({one.node for one in found.seen if one.runs})) as clients:
             ends = {
                 (one.node, one.tree): partial(
                     clients[one.node].end, self.job, one.tree, timedelta(), one.own_incarnation
@@ -196,17 +204,22 @@ class ContainerRollback:
             }
             answers_of(ask_all(ends))
 
-    def await_restore(self, before: ContainerSurvey, first_node: str) -> list[ContainerTree]:
+    def await_restore(
+        self, before: ContainerSurvey, first_node: str, rescue: timedelta = timedelta()
+    ) -> list[ContainerTree]:
         """Wait until the job's containers have restored it, and return its new trees in order.
 
+        :param rescue: how long a standby may need before it ends the survivors.
         :raises RollbackFailedError: a container has given up, or no restore has been seen for too long.
         """
         assert before.loss is not None
-        deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
+        begun = time.monotonic()
+        deadline = begun + deadlines.ROLLBACK.total_seconds()
         while time.monotonic() < deadline:
             found = self.survey(without=before.silent)
             new = {one.tree: one for one in found.seen if one.incarnation > before.loss.incarnation}
-            if self.is_restoring(found):
+            rescuing = not new and any(one.runs for one in found.seen)
+            if self.is_restoring(found) or (rescuing and time.monotonic() - begun < rescue.total_seconds()):
                 deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
             elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
                 return [new[tree] for tree in range(self.trees)]
@@ -214,3 +227,22 @@ class ContainerRollback:
                 break
             time.sleep(deadlines.RETRY.total_seconds())
         raise RollbackFailedError(job=self.job, node=first_node)
+
+    def await_replay(
+        self, before: ContainerSurvey, trees: list[ContainerTree]
+    ) -> tuple[list[ContainerTree], SameStepReport]:
+        """Wait for the outcome of the replay that tree 0's standby leads. Return it with the job's trees,
+        which are new ones if the replay has ended in another rollback.
+        """
+        while True:
+            with self.cluster.connect([node := trees[0].node]) as clients:
+                told = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))
+            if told["report"] is None:
+                raise_if_interrupted()
+                time.sleep(deadlines.RETRY.total_seconds())
+                continue
+            loss = replace(self, declared=None).survey(without=before.silent).loss
+            if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):
+                return trees, SameStepReport(**told["report"])
+            ended = replace(loss, incarnation=trees[0].incarnation)
+            trees = self.await_restore(replace(before, loss=ended), node)

@@ -53,7 +53,13 @@ from cw_snapshot.coordinator.recovery.lost_trees import (
 )
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
-from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery
+from cw_snapshot.coordinator.recovery.same_step import (
+    RESCUE_LIMIT,
+    ReplayBrokenError,
+    ReplayRefusedError,
+    SameStepRecovery,
+    has_hook,
+)
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -170,7 +176,9 @@ class Recovery:
                         self._report = RecoverReport(self._job, notes=["another command has changed the job"])
                     except ReplayBrokenError as error:
                         broken.append(self._report)
-                        self._report = RecoverReport(self._job, notes=[f"a replay was given up: {error}"])
+                        self._report = RecoverReport(self._job)
+                        if not isinstance(error, ReplayRefusedError):  # the rollback gives that as its reason
+                            self._report.notes.append(f"a replay was given up: {error}")
                         self._report.operation = broken[-1].operation
                     self._timer.report = self._report
                     if broken:
@@ -286,9 +294,7 @@ class Recovery:
                     self._begin_operation(job, commit)
                     try:
                         if wants_same_step(job.labels):
-                            replay = SameStepRecovery(job, self._cluster, list(found.survey.awake))
-                            replay.rescue(running, commit.snapshot, nodes)
-                            self._timer.lap("rescue")
+                            replay = self._rescue(found, running, commit, nodes)
                         self._kill_and_fence(found, running)
                         self._clear_old_stop(found)
                         raise_if_interrupted()
@@ -306,19 +312,26 @@ class Recovery:
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
         return None if replay and self._replay(replay) else restored
 
+    def _rescue(
+        self, found: NodeLossReport, running: Sequence[TreeRecord], commit: Commit, nodes: Sequence[str]
+    ) -> SameStepRecovery:
+        replay = SameStepRecovery(self._job, self._cluster, list(found.survey.awake))
+        current = (one for one in running if one.incarnation >= found.loss.job.incarnation)
+        replay.rescue([(one.node, one.tree) for one in current], commit.snapshot)
+        replay.begin_copy(nodes)
+        self._timer.lap("rescue")
+        return replay
+
+    def _has_loss(self) -> bool:
+        loss = self._detector.wait_for_proof(self._request.wait).loss
+        return bool(loss.trees or loss.suspects)
+
     def _replay(self, replay: SameStepRecovery) -> bool:
         """Bring the restored job to the step at which it was rescued. Return whether it has skipped steps."""
         self._phase("first-step")
         self._report.same_step = replay.report
-        try:
-            with self._jobs.lock(self._job):  # a take must not stop ranks that have begun to skip
-                job = self._jobs.find(self._job)
-                assert job is not None
-                replay.hand_over(job)
-        except BusyError:
-            replay.report.reason = "another command has begun to work on the restored job"
-            return False
-        replay.await_proof(job)
+        if job := replay.hand_over_recorded(self._jobs):
+            replay.await_proof(job, self._has_loss)
         if skipped := bool(replay.report.skipped_steps):
             self._timer.time_replay(replay.report, replay.installed_at or time.time())
         return skipped
@@ -403,11 +416,15 @@ class Recovery:
         report.snapshot = commit.snapshot
         if not request.plan_only:
             self._begin_operation(job, commit)
-            rollback.end_survivors(containers)
+            rescues = has_hook(commit) and bool(chosen)  # a standby does that, and then ends them
+            (rollback.mark_survivors if rescues else rollback.end_survivors)(containers)
             self._timer.lap("stop")
             self._phase("restore")
-            trees = rollback.await_restore(containers, nodes[0])
+            trees = rollback.await_restore(containers, nodes[0], RESCUE_LIMIT if rescues else timedelta())
             self._timer.time_running()
+            if has_hook(commit):
+                self._phase("first-step")
+                trees, report.same_step = rollback.await_replay(containers, trees)
             nodes, report.snapshot = [one.node for one in trees], trees[0].restored_from
             report.recovered, report.incarnation = True, trees[0].incarnation
             for node in report.lost_nodes if request.drain else ():
@@ -415,6 +432,8 @@ class Recovery:
                     Membership.of(self._settings).drain(node, request.drain or "")
         self._note_trees(job, nodes, nodes)
         self._timer.time_redone(job, commit)
+        if report.same_step and report.same_step.skipped_steps:
+            self._timer.time_replay(report.same_step, time.time())
         report.level = levels.get(report.snapshot, "durable")
 
     # -- ending the old incarnation -----------------------------------------------------

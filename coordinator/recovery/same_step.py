@@ -8,7 +8,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,22 +18,33 @@ from threading import Thread
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import hook_states
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
-from cw_snapshot.coordinator.protocol.messages.same_step import HookAnswer, KeptPlan, RescueAnswer
+from cw_snapshot.coordinator.protocol.messages.same_step import (
+    HookAnswer,
+    RescueAnswer,
+    StoredPlan,
+    wants_same_step,
+)
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
+from cw_snapshot.storage.format.commit import Commit
 
 _QUICK, _STOPPING, _COPYING = timedelta(seconds=30), timedelta(minutes=2), timedelta(minutes=30)
+RESCUE_LIMIT = _STOPPING + _COPYING
 _STALL = timedelta(minutes=15)
 """How long a replay may make no step before `recover` stops watching it."""
-_POLL_SECONDS = 0.2
+_POLL_SECONDS, _QUESTIONS_PER_SECOND = 0.2, 200
 
 
 class ReplayBrokenError(Exception):
-    """A rank has refused the replay, or a node was lost in it. The recovery starts over."""
+    """The job does not go on from its replay, as when it loses a node in it. The recovery starts over."""
+
+
+class ReplayRefusedError(ReplayBrokenError):
+    """A rank has refused the replay, or has failed in it."""
 
 
 @dataclass(slots=True)
@@ -47,21 +58,29 @@ class SameStepReport:
     reason: str = ""
 
 
+def has_hook(commit: Commit) -> bool:
+    return wants_same_step((summary_of(commit).get("cluster_job") or {}).get("labels", {}))
+
+
 class SameStepRecovery:
     """One try to bring a job back to the step at which it lost a node."""
 
-    def __init__(self, job: ClusterJob, cluster: Cluster, awake: Sequence[str]) -> None:
+    def __init__(self, job: str, cluster: Cluster, awake: Sequence[str]) -> None:
         self._job, self._cluster, self._awake = job, cluster, awake
         self.report = SameStepReport()
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
-        self._kept: KeptPlan | None = None
-        self._newest_step = 0
+        self._kept: StoredPlan | None = None
         self._holders: dict[str, list[str]] = defaultdict(list)
         """The nodes that have each file of the rescue."""
         self._ports: dict[str, int] = {}
         self._key = secrets.token_hex(32)
         self._early: Future[None] = Future()
+
+    @property
+    def target(self) -> int | None:
+        """The step that the job is to get back; None if the recovery is a rollback."""
+        return self._kept["plan"]["target"] if self._kept else None
 
     def _ask(
         self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT], limit: timedelta
@@ -74,36 +93,50 @@ class SameStepRecovery:
             raise error
         self._kept, self.report.reason = None, error.message if isinstance(error, CwError) else str(error)
 
-    def rescue(self, running: Sequence[TreeRecord], snapshot: str, nodes: Sequence[str]) -> None:
-        """Get journals and tensors out of the survivors, and begin to copy them to the job's next `nodes`.
+    def rescue(self, survivors: Iterable[tuple[str, int]], snapshot: str) -> None:
+        """Get journals and tensors out of the survivors, or find those of an earlier rescue.
 
         The survivors never train again, so call this only once it is certain that they will be ended.
+
+        :param survivors: the node and number of each tree that runs.
         """
-        job, number, trees = self._job.id, secrets.randbits(48) + 1, defaultdict[str, list[int]](list)
-        for one in running:
-            if one.incarnation >= self._job.incarnation:
-                trees[one.node].append(one.tree)
+        job, number, trees = self._job, secrets.randbits(48) + 1, dict[str, list[int]]()
+        for node, tree in survivors:
+            trees.setdefault(node, []).append(tree)
         try:
-            wanted = {n: asked.RescueQuestion(job=job, number=number, trees=trees[n]) for n in self._awake}
+            wanted = {
+                n: asked.RescueQuestion(job=job, number=number, trees=trees.get(n, [])) for n in self._awake
+            }
             answers = self._ask(asked.RESCUE, wanted, _STOPPING)
-            self._kept = kept = self._choose(answers, number, snapshot)
+            self._kept = kept = _choose(answers, trees, number, snapshot)
+            for node, answer in answers.items():
+                for one in () if isinstance(answer, CwError) else answer["kept"]:
+                    self._note_files(node, one["files"] if one["number"] == kept["number"] else [])
             if kept["number"] == number:
-                saving = {n: asked.SaveQuestion(job=job, kept=kept, trees=t) for n, t in trees.items() if t}
+                saving = {n: asked.SaveQuestion(job=job, kept=kept, trees=t) for n, t in trees.items()}
                 for node, saved in self._ask(asked.SAVE, saving, _COPYING).items():
                     if isinstance(saved, CwError):  # another donor may do
                         self.report.reason = f"{node}: {saved.message}"
                     self._note_files(node, [] if isinstance(saved, CwError) else saved["files"])
-            world = len(kept["plan"]["groups"])
-            self._sources("", range(world))
-            holders = {node for holding in self._holders.values() for node in holding}
-            offer = asked.OfferQuestion(job=job, number=kept["number"], key=self._key)
-            offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(holders, offer), _QUICK))
-            self._ports, self.report.reason = {node: one["port"] for node, one in offers.items()}, ""
+            self._sources("", range(len(kept["plan"]["groups"])))
+            self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
             self._give_up(error)
+
+    def begin_copy(self, nodes: Sequence[str]) -> None:
+        """Begin to copy what was rescued to the job's next `nodes`, so that it arrives during the restore."""
+        if (kept := self._kept) is None:
             return
-        # Most launchers number the ranks in the order of the trees. `replay` asks, and gets what is lacking.
-        share = world // len(nodes)
+        holders = {node for holding in self._holders.values() for node in holding}
+        offer = asked.OfferQuestion(job=self._job, number=kept["number"], key=self._key)
+        try:
+            offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(holders, offer), _QUICK))
+        except CwError as error:
+            self._give_up(error)
+            return
+        self._ports = {node: one["port"] for node, one in offers.items()}
+        # Most launchers number the ranks in the order of the trees. `hand_over` gets what is lacking.
+        share = len(kept["plan"]["groups"]) // len(nodes)
         likely = {node: range(tree * share, (tree + 1) * share) for tree, node in enumerate(nodes)}
 
         def copy() -> None:
@@ -114,37 +147,6 @@ class SameStepRecovery:
                 self._early.set_result(None)
 
         Thread(target=copy, name="rescue", daemon=True).start()
-
-    def _choose(self, answers: Mapping[str, RescueAnswer | CwError], number: int, snapshot: str) -> KeptPlan:
-        """Return the plan that reaches furthest: a new one, or that of a recovery which did not finish."""
-        told = {node: one for node, one in answers.items() if not isinstance(one, CwError)}
-        earlier = [
-            (n, one) for n, answer in told.items() for one in answer["kept"] if one["snapshot"] == snapshot
-        ]
-        if refusal := next((one["refusal"] for _, one in earlier if one["refusal"]), ""):
-            raise RollbackNeededError(refusal)
-        plans = [KeptPlan(number=one["number"], snapshot=snapshot, plan=one["plan"]) for _, one in earlier]
-        problems = [why for answer in told.values() for why in answer["problems"]]
-        problems += [
-            one.message for n, one in answers.items() if isinstance(one, CwError) and n in self._job.nodes
-        ]
-        try:
-            if not (reports := [one for answer in told.values() for one in answer["reports"]]):
-                raise RollbackNeededError("no rank has survived")
-            self._newest_step = max(int(one["step"]) for one in reports)
-            plans.append(KeptPlan(number=number, snapshot=snapshot, plan=make_plan(reports)))
-        except (
-            RollbackNeededError,
-            LookupError,
-            TypeError,
-            ValueError,
-        ) as error:  # a job can answer anything
-            if not plans:
-                raise RollbackNeededError("; ".join([str(error), *problems[:1]])[:1000]) from error
-        chosen = max(plans, key=lambda one: one["plan"]["target"])
-        for node, one in earlier:
-            self._note_files(node, one["files"] if one["number"] == chosen["number"] else [])
-        return chosen
 
     def _note_files(self, node: str, files: Iterable[str]) -> None:
         for name in files:
@@ -170,7 +172,7 @@ class SameStepRecovery:
         hosts = {node: self._cluster.address(node).rpartition(":")[0].strip("[]") for node in self._ports}
         questions = {
             node: asked.FetchQuestion(
-                job=self._job.id,
+                job=self._job,
                 number=self._kept["number"],
                 key=self._key,
                 kept=self._kept,
@@ -179,6 +181,20 @@ class SameStepRecovery:
             for node, own in ranks.items()
         }
         answers_of(self._ask(asked.FETCH, questions, _COPYING))
+
+    def hand_over_recorded(self, jobs: ClusterJobStore) -> ClusterJob | None:
+        """Do :meth:`hand_over` under the job's lock, since a take must not stop ranks that have begun to
+        skip. Return the job's record, or None if the lock can't be had.
+        """
+        try:
+            with jobs.lock(self._job):
+                if job := jobs.find(self._job):
+                    self.hand_over(job)
+                return job
+        except CwError as error:
+            if self._kept:
+                self._give_up(error)
+            return None
 
     def hand_over(self, job: ClusterJob) -> None:
         """Give the plan to the restored job, which computes its steps until then. No take may be running."""
@@ -195,19 +211,25 @@ class SameStepRecovery:
         except (RollbackNeededError, CwError) as error:
             self._give_up(error)
 
-    def await_proof(self, job: ClusterJob) -> None:
+    def await_proof(self, job: ClusterJob, is_lost: Callable[[], bool]) -> None:
         """Wait until the replay is proven, fill in the report, and delete the rescue.
 
+        :param is_lost: says whether the job has lost a tree, when a node does not answer.
         :raises ReplayBrokenError: the job does not go on.
         """
-        step, deadline = -1, 0.0
+        step, deadline, pause = -1, time.monotonic() + _STALL.total_seconds(), 0.0
         while self._kept:
+            raise_if_interrupted()
+            time.sleep(pause)
+            pause = _POLL_SECONDS + len(job.nodes) / _QUESTIONS_PER_SECOND
             try:
                 states = list(answers_of(hook_states(job, self._cluster)).values())
             except CwError as error:
-                raise ReplayBrokenError(error.message) from error
+                if is_lost() or time.monotonic() > deadline:
+                    raise ReplayBrokenError(error.message) from error
+                continue
             if why := next((one["refusal"] for one in states if one["refusal"]), ""):
-                raise ReplayBrokenError(why)
+                raise ReplayRefusedError(why)
             phases = {phase for one in states for phase in one["phases"]}
             if phases <= {"proving", "proven"}:
                 self.installed_at = self.installed_at or time.time()
@@ -224,13 +246,11 @@ class SameStepRecovery:
             elif time.monotonic() > deadline:
                 self.report.reason = f"the replay stands at step {step} and is not proven; see the job's log"
                 return
-            raise_if_interrupted()
-            time.sleep(_POLL_SECONDS)
         self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
 
-    def _note_outcome(self, kept: KeptPlan, states: Sequence[HookAnswer]) -> None:
+    def _note_outcome(self, kept: StoredPlan, states: Sequence[HookAnswer]) -> None:
         plan, report, first = kept["plan"], self.report, max(one["first_skipped"] for one in states)
-        report.step, report.steps_lost = plan["target"], max(0, self._newest_step - plan["target"])
+        report.step, report.steps_lost = plan["target"], max(0, kept["newest_step"] - plan["target"])
         report.skipped_steps = plan["target"] - first + 1 if first else 0
         taken_at = max(one["taken_at"] for one in states)
         report.computed_steps = max(0, plan["target"] - report.skipped_steps - taken_at)
@@ -241,3 +261,30 @@ class SameStepRecovery:
             )
         elif plan["start"] > taken_at:
             report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
+
+
+def _choose(
+    answers: Mapping[str, RescueAnswer | CwError], survivors: Collection[str], number: int, snapshot: str
+) -> StoredPlan:
+    """Return the plan that reaches furthest: a new one, or that of a recovery which did not finish."""
+    told = [one for one in answers.values() if not isinstance(one, CwError)]
+    earlier = [one for answer in told for one in answer["kept"] if one["snapshot"] == snapshot]
+    if refusal := next((one["refusal"] for one in earlier if one["refusal"]), ""):
+        raise RollbackNeededError(refusal)
+    plans = [
+        StoredPlan(number=one["number"], snapshot=snapshot, plan=one["plan"], newest_step=one["newest_step"])
+        for one in earlier
+    ]
+    problems = [why for answer in told for why in answer["problems"]]
+    problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
+    try:
+        if not (reports := [one for answer in told for one in answer["reports"]]):
+            raise RollbackNeededError("no rank was left to rescue")
+        newest = max(int(one["step"]) for one in reports)
+        plans.append(
+            StoredPlan(number=number, snapshot=snapshot, plan=make_plan(reports), newest_step=newest)
+        )
+    except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
+        if not plans:
+            raise RollbackNeededError("; ".join([str(error), *problems[:1]])[:1000]) from error
+    return max(plans, key=lambda one: one["plan"]["target"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -75,6 +75,8 @@ class StandbyClient:
         """
         self.stayed: JobView | None = None
         """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
+        self.afterwards: Callable[[], None] = lambda: None
+        """What is left to do once the standby has its job, and has hung up."""
         for tree, store, view in self._records() if request.stay else ():
             if has_stayed(view.record):
                 self.stayed, self.tree, self.store = view, tree, store
@@ -107,7 +109,8 @@ class StandbyClient:
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
         place = (self.job, request.tree, request.trees, self.node)
-        return Standby(*place, target, self.findings, connects_early=True, deciding=False)
+        hook = request.same_step if request.stay else None
+        return Standby(*place, target, self.findings, connects_early=True, deciding=False, same_step=hook)
 
     @cached_property
     def findings(self) -> list[dict[str, Any]]:

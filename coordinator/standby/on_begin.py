@@ -16,17 +16,20 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.node.same_step.injection import with_hook
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -87,15 +90,16 @@ def handle_begin(caller: StandbyClient) -> None:
     caller.standbys.pop_answer(caller.key)  # left for an attendant that died
     wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
     arrival = ArrivalWatch(caller)
-    with caller.standbys.announced(caller.standby):
+    with caller.standbys.announced(caller.standby), ExitStack() as watching:
         if caller.request.stay:
             from cw_snapshot.coordinator.standby.stay import watch_for_loss  # gRPC is slow to import
 
             caller.standbys.mark_staying(caller.key, caller.request.trees)
-            watch_for_loss(caller)
+            watching.enter_context(watch_for_loss(caller))
         if caller.stayed:  # so that it outlasts a restore that is cut off
             arrival.expect()
         wait(caller, arrival, deadline)
+    caller.afterwards()
 
 
 def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
@@ -131,7 +135,8 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
-    _start(caller, answer["why"], answer["incarnation"], early=answer.get("connects_early", False))
+    early, hook = answer.get("connects_early", False), answer.get("same_step", False)
+    _start(caller, answer["why"], answer["incarnation"], early=early, hook=hook)
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -310,7 +315,11 @@ def _resume_or_start(
         lacking = [finding for finding in found if finding.code == GPU_CODE]
         request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
         site = executor_on(None if caller.alone else nodes, caller.records, settings)
+        replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
         report = restore(replace(request, least_incarnation=least), site, repository, NoProgress())
+        if replay:
+            replay.hand_over()
+            caller.afterwards = replay.follow
         for line in report.notes:
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
@@ -324,14 +333,16 @@ def _resume_or_start(
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
     if done.snapshot:
         caller.report_restore(str(done.snapshot))
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
         raise ContainerTaintedError(job=job)
     elif caller.alone:
-        _start(caller, done.why, 0, early=True)
+        _start(caller, done.why, 0, early=True, hook=False)
     else:
         incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
+        hook = _gets_hook(caller, standbys)
         with caller.records.cluster.lock(job):
             caller.records.cluster.save(
                 ClusterJob(
@@ -340,18 +351,40 @@ def _resume_or_start(
                     nodes,
                     caller.request.command,
                     now_text(),
-                    labels=own.labels,
+                    labels=with_same_step(own.labels, on=hook),
                     ends=own.ends,
                     owner=own.owner,
                     start_findings=kept,
                 )
             )
             early = all(one.connects_early for one in standbys)
-            _send_decision(caller, standbys, why=done.why, incarnation=incarnation, connects_early=early)
-            _start(caller, done.why, incarnation, early=early)
+            _send_decision(
+                caller, standbys, why=done.why, incarnation=incarnation, connects_early=early, same_step=hook
+            )
+            _start(caller, done.why, incarnation, early=early, hook=hook)
 
 
-def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool) -> None:
+def _gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
+    """Return whether the job starts with the same-step hook. All trees get it or none, since ranks that have
+    it wait for all others at each step.
+
+    :raises UsageError: one container asks for it, and another can't have it.
+    """
+    asked = any(one.same_step for one in standbys)
+    if unable := [f"rank {one.tree} on {one.node}" for one in standbys if one.same_step is None]:
+        if asked:
+            what = "--same-step needs --stay in all containers, and agents of this version"
+            raise UsageError(what=what, evidence=unable[:8])
+        return False
+    if asked:
+        return True
+    labels, namespace = standbys[0].target.labels, caller.container.namespace
+    if policy := same_step_policy(caller.settings, caller.job, labels, namespace):
+        caller.log(f"policy {policy} turns on --same-step")
+    return bool(policy)
+
+
+def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, hook: bool) -> None:
     """Have the standby fork the job's command, record the job, and only then let it run.
 
     :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
@@ -361,7 +394,7 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool) ->
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
         unused, own = store.next_incarnation(job, incarnation)
-        for name, value in _variables(caller, early=early).items() - caller.environment.items():
+        for name, value in _variables(caller, early=early, hook=hook).items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
         if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))):
@@ -378,7 +411,7 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool) ->
                 folder="",
                 log=container_log(own),
                 status=own / "status.json",
-                labels=target.labels,
+                labels=with_same_step(target.labels, on=hook),
                 ends=target.ends,
                 owner=target.owner,
                 standby=caller.key,
@@ -391,13 +424,15 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool) ->
     send(caller.connection, "go")
 
 
-def _variables(caller: StandbyClient, *, early: bool) -> dict[str, str]:
+def _variables(caller: StandbyClient, *, early: bool, hook: bool) -> dict[str, str]:
     """Return the job's environment, with the variables added that takes need.
 
     :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
         can set it, because ranks that differ in it hang.
     """
     variables = caller.environment | rseq.job_variables(caller.environment)
+    if hook:
+        variables = with_hook(variables, caller.request.folder)
     if not caller.request.gpu:
         return variables
     added = for_snapshots(caller.job, caller.request.tree, variables)

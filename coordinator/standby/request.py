@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import UsageError
@@ -48,6 +50,7 @@ class StandbyRequest:
     """The folder in which the container sees cw-standby."""
     command: list[str]
     stay: bool = False
+    same_step: bool = False
 
     @property
     def spare(self) -> bool:
@@ -72,6 +75,11 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     labels = parse_labels(value for name, value in fields if name == "label")
     if reserved := [key for key in labels if key.startswith("kubernetes.")]:
         raise UsageError(what=f"the label {reserved[0]} is set by the agent")
+    # Only a start gives a job this label: a restore has the hook if its snapshot has.
+    same_step = wants_same_step(labels) or "same-step" in given
+    labels.pop(SAME_STEP_LABEL, None)
+    if same_step and not ("stay" in given and trees > 1):
+        raise UsageError(what="--same-step needs survivors: give --stay, and --nnodes of two or more")
     return StandbyRequest(
         kind=head[1],
         number=int(head[2]),
@@ -84,6 +92,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         wait=_time("--wait", given.get("wait", "10m")),
         gpu="gpu" in given,
         stay="stay" in given and trees > 1,
+        same_step=same_step,
         folder=Path(given.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )

@@ -1,5 +1,5 @@
-"""Sets up the host folder that containers mount, which holds cw-standby, our libraries for GPU jobs, and the
-socket on which the agent serves standbys.
+"""Sets up the host folder that containers mount, which holds cw-standby, our libraries for GPU jobs, the
+same-step hook, and the socket on which the agent serves standbys.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.same_step.injection import publish_hook
 from cw_snapshot.coordinator.open_repository import repository_url
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.settings import Settings
@@ -49,6 +50,7 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     attendant = "cw_snapshot.coordinator.standby.attendant"
     local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)
     _install(native_dir() / "cw-standby", folder / "cw-standby")
+    publish_hook(folder)
     LibraryBuilds.publish(make_private_dir(builds_registry(settings.state_dir)), folder, native_dir())
 
 

@@ -7,12 +7,15 @@ from __future__ import annotations
 import itertools
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
@@ -24,11 +27,14 @@ from cw_snapshot.coordinator.records.operations.abort import (
 )
 from cw_snapshot.coordinator.recovery.container_loss import ContainerLoss
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
+from cw_snapshot.coordinator.standby.same_step import StandbyReplay, rescue_survivors
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.format.commit import Commit
 
 
 class NoRollbackError(CwError):
@@ -63,6 +69,8 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
     """
     if (order := rollback_order(record)) is not None:
         return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
+    if wants_same_step(record.labels) and (why := replay_refusal(caller.settings, caller.job, caller.tree)):
+        return f"its replay has failed: {why}"
     begun = time.monotonic()
     while True:
         waited = timedelta(seconds=time.monotonic() - begun)  # read first: the last look must begin late
@@ -89,8 +97,10 @@ def _place(caller: StandbyClient) -> tuple[str, str]:
     return caller.node, caller.key
 
 
-def watch_for_loss(caller: StandbyClient) -> None:
+@contextmanager
+def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
     """While a standby waits, have the job's surviving trees killed once it can be rolled back."""
+    over = threading.Event()
 
     def watch() -> None:
         logged, nodes = "", 0
@@ -103,11 +113,15 @@ def watch_for_loss(caller: StandbyClient) -> None:
             except CwError as error:
                 if logged != (logged := f"waiting: {error}"):
                     caller.log(logged)
-            time.sleep(
-                deadlines.loss_poll_seconds(looks, nodes, caller.request.trees if caller.stayed else 1)
-            )
+            sharing = caller.request.trees if caller.stayed else 1
+            if over.wait(deadlines.loss_poll_seconds(looks, nodes, sharing)):
+                return
 
     threading.Thread(target=watch, name="loss", daemon=True).start()
+    try:
+        yield
+    finally:
+        over.set()
 
 
 def _look(caller: StandbyClient, rollback: ContainerRollback) -> None:
@@ -139,13 +153,18 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
     with own_snapshots(caller, found.silent) as offered:
         if offered.outdated or all(len(one.commit.nodes) != rollback.trees for one in offered.snapshots):
             raise NoRollbackError(job=job, why="it has no snapshot within reach", evidence=offered.notes)
+        newest = offered.snapshots[0].commit
     now = rollback.survey()  # the store may have been slow, and a silent node may be back
     if (now.seen, now.loss) != (found.seen, found.loss):
         return
-    rollback.plan(now)
-    caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
+    chosen = rollback.plan(now)
+    rescuer = chosen[min(chosen)] if chosen and has_hook(newest) else None
+    if rescuer and (rescuer.node, rescuer.target.key) != _place(caller):
+        return
     with audit.action(settings, "recover", job=job, owner=caller.container.owner):
-        rollback.end_survivors(now)
+        no_replay = rescue_survivors(caller, rollback, now, newest.snapshot) if rescuer else ""
+        caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
+        rollback.end_survivors(now, no_replay)
     with suppress(CwError):  # they would wait long for the lost tree, or for the store
         abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
         abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
@@ -176,6 +195,11 @@ def gather_for_rollback(caller: StandbyClient) -> tuple[list[Standby], list[str]
     if files := (loss.order or {}).get("files"):
         caller.request = replace(caller.request, files=FilePolicy(files))
     return [chosen[tree] for tree in range(rollback.trees)], found.silent
+
+
+def prepare_replay(caller: StandbyClient, commit: Commit, nodes: Sequence[str]) -> StandbyReplay | None:
+    """Return the replay that follows the restore of a snapshot in a rollback, if the job has the hook."""
+    return StandbyReplay(caller, _rollback(caller), commit.snapshot, nodes) if has_hook(commit) else None
 
 
 def unused_incarnation(caller: StandbyClient, silent: list[str]) -> int:

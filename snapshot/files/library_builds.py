@@ -85,7 +85,7 @@ def _link(path: Path, target: str) -> None:
 
 
 @contextmanager
-def _real_folder(path: Path) -> Iterator[Path]:
+def real_folder(path: Path) -> Iterator[Path]:
     """Create a folder, replacing a symbolic link of that name, and yield a path to it through /proc/self/fd,
     which no later link or rename can redirect.
     """
@@ -186,7 +186,7 @@ class LibraryBuilds:
         """
         with (self._records / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            with _real_folder(self._builds) as builds:
+            with real_folder(self._builds) as builds:
                 yield builds
 
     def _claims(self) -> list[Path]:
@@ -203,7 +203,7 @@ class LibraryBuilds:
             return
         for damaged in (_STAGING, build):
             shutil.rmtree(builds / damaged, ignore_errors=True)
-        with _real_folder(builds / _STAGING) as staging:
+        with real_folder(builds / _STAGING) as staging:
             for name, data in files.items():
                 with (staging / name).open("xb") as file:
                     file.write(data)

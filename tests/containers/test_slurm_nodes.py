@@ -41,6 +41,7 @@ class Batch(Pods):
 
     stay = False
     """Whether the standbys get `--stay`."""
+    same_step = False
 
     def __init__(self, engine, lab, stack: ExitStack, *, torch: bool) -> None:
         super().__init__(engine, lab, None, ())
@@ -81,9 +82,11 @@ class Batch(Pods):
             r"apptainer exec .*\.sif": str(self.container),
         }
         if self.stay:
-            changes["--on-signal"] = "--stay --on-signal"
+            changes["--on-signal"] = "--same-step " * self.same_step + "--stay --on-signal"
         if self.torch:
             python = shlex.join(self.python).replace("IFNAME=lo", "IFNAME=eth0")
+            if self.same_step:
+                python = python.replace("PYTHONPATH=", "PYTHONPATH=$PYTHONPATH:")
             changes["torchrun"] = f"{python} -m torch.distributed.run"
             changes[r"8 train\.py"] = f"1 /examples/train_ddp.py {shlex.join(TRAINING[1:])} {_OUT}"
         else:
@@ -233,6 +236,22 @@ def test_a_policy_moves_a_drained_node_and_recover_replaces_a_dead_one(make_batc
     job.wait_steps(3)
     job.assert_in_step("n4", 1, step=1)
     assert job.complete() == undisturbed
+
+
+def test_torchrun_loses_no_step_in_a_death(make_batch, undisturbed_training):  # noqa: F811
+    """In Apptainer's user namespace, the agent's root has no uid."""
+    job = make_batch(3, torch=True)
+    job.stay = job.same_step = True
+    job.submit(3)
+    job.engine.environment |= {**job.slurm.own, "CW_SNAPSHOT_STATE_DIR": str(job.state("n1"))}
+    job.wait_spare("n3")
+    job.wait_steps(10)
+    job.ok("n1", "take")
+    job.wait_steps(25)
+    job.lab.kill("n2", confirmed=False)
+    done = job.engine.run("recover", job.name, "--assume-dead", "n2", "--json")
+    assert done.code == 0 and done.json["same_step"]["steps_lost"] == 0, f"{done.out}\n{job.logs()[0]}"
+    assert job.finish() == undisturbed_training
 
 
 def test_a_notice_and_a_drain_of_the_first_node(make_batch, undisturbed):  # noqa: F811

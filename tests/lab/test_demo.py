@@ -32,6 +32,7 @@ def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     assert printed.count("--encrypt") == 1
     assert any(line.startswith("  tree 1: n2 -> n5") for line in lines), "moved alive"
     assert any(line.startswith("n1 -> n3: 10.") for line in lines), "restored on others"
+    assert any(line.startswith("  0 steps lost") for line in lines)
     assert f"demo-{demo.pid}" not in [lab.name for lab in labs.list_labs()]
 
 

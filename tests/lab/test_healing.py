@@ -39,7 +39,7 @@ policies:
 
 
 class Runner:
-    selects = "train"
+    selects, schedule = "train", "every: 1d"
 
     def __init__(self, cluster: Cluster) -> None:
         self.engine = cluster.engine
@@ -47,7 +47,9 @@ class Runner:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self, *fields: str) -> None:
-        policy = POLICY.replace("job_id: train", f"job_id: {self.selects}")
+        policy = POLICY.replace("job_id: train", f"job_id: {self.selects}").replace(
+            "every: 1d", self.schedule
+        )
         self.file.write_text(policy + "".join(f"    {field}\n" for field in fields))
         self.file.chmod(0o600)
         with self.log.open("w") as log:

@@ -8,11 +8,9 @@ import subprocess
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
-from cw_snapshot.coordinator.cluster.hook_states import has_unskippable_step
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from tests.engine import COMMAND, eventually
 from tests.lab.cluster import TRAINING, Cluster
+from tests.lab.test_healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -37,6 +35,19 @@ def rescued(cluster, pattern):
     return list((cluster.lab.folder / "nodes").glob(f"*/same-step/train/*/{pattern}"))
 
 
+def phases(cluster):
+    return {json.loads(line)["phase"] for path in rescued(cluster, "progress-*") for line in path.open()}
+
+
+def saving_script(engine):
+    """The training, which saves a checkpoint when the file `save` appears."""
+    script, save = engine.folder / "saving.py", engine.folder / "save"
+    saving = f"if rank == 0 and os.path.exists('{save}'): "
+    saving += f"torch.save(model.state_dict(), args.out / 'weights'); os.remove('{save}')"
+    script.write_text(TRAINING[0].read_text().replace("step += 1\n", f"step += 1\n{' ' * 16}{saving}\n"))
+    return (script, *TRAINING[1:], "--steps", "4000")
+
+
 def recover_until(cluster, condition):
     """Kill a `recover` once `condition` holds."""
     with subprocess.Popen([COMMAND, "recover", "train"], env=cluster.engine.environment) as command:
@@ -46,10 +57,10 @@ def recover_until(cluster, condition):
             command.kill()
 
 
+@pytest.mark.slow  # the demo and tests/containers/test_same_step.py each have one death
 @pytest.mark.timeout(900)
-@pytest.mark.quick("same-step")
-def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make_lab, undisturbed_training):
-    cluster = protected(engine, make_lab(nodes=5, nics=1))
+def test_no_step_is_lost_in_two_deaths(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=4, nics=1))
     assert engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == "ready"
     skipped = 0
     for node in ("n2", "n1"):  # the second one before the next take
@@ -59,16 +70,80 @@ def test_no_step_is_lost_in_two_deaths_nor_is_a_damaged_rescue_used(engine, make
         assert skipped < (skipped := report["same_step"]["skipped_steps"]) > report["redone_steps"]
         assert not rescued(cluster, "*")
         cluster.wait_steps(10)
+    assert cluster.finish() == undisturbed_training
 
-    cluster.take("--max-pause", "60s")
-    cluster.wait_steps(STEPS)
-    cluster.lab.kill("n3")
+
+@pytest.mark.slow
+def test_a_damaged_rescue_is_not_used(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=3, nics=1))
+    cluster.lab.kill("n2")
     recover_until(cluster, lambda: len(rescued(cluster, "tensors-*")) == 2)
     for path in rescued(cluster, "tensors-*"):
         os.truncate(path, path.stat().st_size - 1)
     report = recover(cluster)
     assert report["same_step"]["steps_lost"] is None
     assert "the rescued tensors can't be installed" in report["same_step"]["reason"]
+    assert "can't be installed" not in str(report["notes"])
+    assert report["redone_seconds"] > STEPS * 0.1, "counted from the death, not from the replay"
+    assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copied", [True, False])
+def test_the_donor_dies_after_the_rescue(engine, make_lab, undisturbed_training, copied):
+    """Its tensors and journals outlive it only on the spare."""
+    cluster = protected(engine, make_lab(nodes=4, nics=1))
+    cluster.lab.kill("n2")
+    recover_until(cluster, lambda: len(rescued(cluster, "tensors-*")) == 2)
+    for path in () if copied else rescued(cluster, "tensors-*"):
+        path.unlink()
+    cluster.lab.kill("n1")
+    replay = recover(cluster)["same_step"]
+    assert (replay["steps_lost"], replay["reason"]) == (
+        (0, "") if copied else (None, "no living node has the state of rank 0")
+    )
+    assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_policy_injects_the_hook_takes_after_a_checkpoint_and_recovers(engine, make_lab):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), saving_script(engine))
+    runner = Runner(cluster)
+    try:
+        runner.schedule = "every: 10m, start_after: 40s"
+        runner.start("same_step: true", "on_node_loss: recover")
+        eventually("it has saved its selectors", (engine.state / "policy/starts/same-step.json").exists)
+        cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+        eventually("a take", engine.snapshots, 150)
+        cluster.wait_steps(2)
+        (engine.folder / "save").touch()
+        runner.says("unskippable step")
+        eventually("a second take", lambda: len(engine.snapshots()) == 2, 150)
+        cluster.wait_steps(STEPS)
+        cluster.lab.kill("n2")
+        runner.says("; 0 steps lost; ")
+        assert "not-same-step" not in runner.log.read_text()
+    finally:
+        runner.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_policy_rolls_back_a_refused_replay_whose_recover_has_died(engine, make_lab, undisturbed_training):
+    cluster = protected(engine, make_lab(nodes=3, nics=1))
+    cluster.wait_steps(STEPS)
+    cluster.lab.kill("n2")
+    recover_until(cluster, lambda: "skipping" in phases(cluster))
+    for path in rescued(cluster, "tensors-*"):
+        os.truncate(path, 1)
+    eventually("it refuses", lambda: "refused" in phases(cluster), 100)
+    runner = Runner(cluster)
+    try:
+        runner.start("on_node_loss: recover")
+        runner.says("a rollback: ")
+    finally:
+        runner.stop()
     assert cluster.finish() == undisturbed_training
 
 
@@ -84,17 +159,10 @@ def test_a_drill_replays_a_copy_of_the_job_and_the_page_says_ready(engine, make_
 
 
 @pytest.mark.slow
-def test_steps_up_to_a_checkpoint_are_computed_and_a_policy_would_take_after_it(engine, make_lab):
-    script, save = engine.folder / "saving.py", engine.folder / "save"
-    saving = f"if rank == 0 and os.path.exists('{save}'): "
-    saving += f"torch.save(model.state_dict(), args.out / 'weights'); os.remove('{save}')"
-    script.write_text(TRAINING[0].read_text().replace("step += 1\n", f"step += 1\n{' ' * 16}{saving}\n"))
-    cluster = protected(engine, make_lab(nodes=3, nics=1), (script, *TRAINING[1:]))
-    job, agents = ClusterJobStore(engine.state).find("train"), Agents.load(cluster.lab.cluster_file)
-    assert not has_unskippable_step(job, agents)
-    save.touch()
+def test_steps_up_to_a_checkpoint_are_computed(engine, make_lab):
+    cluster = protected(engine, make_lab(nodes=3, nics=1), saving_script(engine))
+    (engine.folder / "save").touch()
     cluster.wait_steps(20)
-    assert has_unskippable_step(job, agents)
     cluster.lab.kill("n2")
     replay = recover(cluster)["same_step"]
     assert (replay["steps_lost"], "saving.py" in replay["reason"]) == (0, True), replay
@@ -104,16 +172,12 @@ def test_steps_up_to_a_checkpoint_are_computed_and_a_policy_would_take_after_it(
 @pytest.mark.slow
 def test_the_command_and_the_spare_die_in_the_replay(engine, make_lab, undisturbed_training):
     cluster = protected(engine, make_lab(nodes=4, nics=1))
-
-    def phases():
-        return {json.loads(line)["phase"] for path in rescued(cluster, "progress-*") for line in path.open()}
-
     cluster.wait_steps(2 * STEPS)
     cluster.lab.kill("n2")
-    recover_until(cluster, lambda: "skipping" in phases())
+    recover_until(cluster, lambda: "skipping" in phases(cluster))
     assert "not proven" in str(engine.run("take", "train", "--force", "--json").json)
     cluster.lab.kill("n3")
-    assert "proven" not in phases()
+    assert "proven" not in phases(cluster)
     report = recover(cluster)
     assert report["same_step"]["steps_lost"] == 0, report
     assert report["same_step"]["skipped_steps"] > STEPS

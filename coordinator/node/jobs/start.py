@@ -16,6 +16,7 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
+from cw_snapshot.coordinator.node.same_step.injection import with_hook
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record
@@ -24,7 +25,6 @@ from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import UsageError
-from cw_snapshot.same_step import waiting
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
@@ -128,16 +128,6 @@ def _user_environment(base: Mapping[str, str], user: JobUser | None) -> dict[str
     return {**base, "HOME": user.home, "USER": user.name, "LOGNAME": user.name, "SHELL": user.shell}
 
 
-def _with_same_step_hook(base: Mapping[str, str]) -> dict[str, str]:
-    site = Path(waiting.__file__).with_name("site")
-    defaults = {
-        waiting.WAIT_VARIABLE: "540",  # less than torch's timeout, so that the job reports the first error
-        # With torch's default, its watchdog ends the process without an abort that we could delay.
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
-    }
-    return {**defaults, **base, "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")]))}
-
-
 def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, str]) -> JobRecord:
     """Start a job on this node alone.
 
@@ -195,7 +185,7 @@ def start_tree(
     if request.gpu or WANTS_LIBRARIES in environment:
         environment = with_libraries(environment)
     if wants_same_step(request.labels):
-        environment = _with_same_step_hook(environment)
+        environment = with_hook(environment)
     user = None if request.user is None else find_user(request.user)
     around = caller_context.current
     if around and user:

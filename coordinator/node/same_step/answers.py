@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, TopicHandler
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
@@ -50,12 +51,21 @@ def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
     )
 
 
+def _progress(settings: Settings, tree: int, view: JobView) -> list[dict[str, Any]]:
+    folders = RescueFolder.all_of(settings.state_dir, view.record.id)
+    return [line for one in folders for line in one.progress(f"{tree}-{view.record.incarnation}-*").values()]
+
+
+def replay_refusal(settings: Settings, job: str, tree: int) -> str:
+    """Return why the replay of one of this node's trees has failed, or ""."""
+    view = _view(settings, job, tree)
+    return _refusal(_progress(settings, tree, view), view)
+
+
 def status(_node: str, settings: Settings, question: asked.HookQuestion) -> asked.HookAnswer:
     job, tree = question["job"], question["tree"]
     view = _view(settings, job, tree, ordinary_uid(question.get("who", {})))
-    ranks, obstacle = _ranks(view)
-    folders, pattern = RescueFolder.all_of(settings.state_dir, job), f"{tree}-{view.record.incarnation}-*"
-    lines = [line for folder in folders for line in folder.progress(pattern).values()]
+    (ranks, obstacle), lines = _ranks(view), _progress(settings, tree, view)
     return {
         "runs": view.state is JobState.RUNNING,
         "ranks": [one.rank for one in ranks],
@@ -75,9 +85,10 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
     answer = asked.RescueAnswer(reports=[], problems=[], kept=[])
     for earlier in RescueFolder.all_of(settings.state_dir, job):
         if kept := earlier.plan():
-            answer["kept"].append(
-                {**kept, "files": earlier.names(), "refusal": _settle(settings, job, earlier)}
-            )
+            refusal = _earlier_refusal(settings, job, earlier)
+            answer["kept"].append({**kept, "files": earlier.names(), "refusal": refusal})
+            if not refusal:  # the recovery is about to end that replay, which would then look like a failure
+                earlier.forget_progress()
     folder = RescueFolder(settings.state_dir, job, question["number"])
 
     def one(rank: HookedRank) -> None:
@@ -101,17 +112,14 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
     return answer
 
 
-def _settle(settings: Settings, job: str, folder: RescueFolder) -> str:
-    """Return why the replay of an earlier rescue has failed, or "". Forget the progress of a replay that the
-    recovery is about to end, which would then look like a failure.
-    """
+def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
+    """Return why the replay of an earlier rescue has failed, or ""."""
     for path, line in folder.progress("*").items():
         view = None
         with suppress(CwError):
             view = _view(settings, job, int(path.name.split("-")[1]))
         if why := _refusal([line], view):
             return why
-        path.unlink()
     return ""
 
 
@@ -167,6 +175,10 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     return {}
 
 
+def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.OutcomeAnswer:
+    return {"report": replay_outcome(settings.state_dir, question["job"])}
+
+
 def drop(_node: str, settings: Settings, question: JobQuestion) -> NoAnswer:
     drop_rescues(settings.state_dir, question["job"])
     return {}
@@ -179,5 +191,6 @@ HANDLERS: dict[str, TopicHandler[Any, JsonObject]] = {
     asked.OFFER: asked.OFFER.answered_by(offer),
     asked.FETCH: asked.FETCH.answered_by(fetch),
     asked.REPLAY: asked.REPLAY.answered_by(replay),
+    asked.OUTCOME: asked.OUTCOME.answered_by(outcome),
     asked.DROP: asked.DROP.answered_by(drop),
 }

@@ -16,8 +16,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import IO, Any
 
-from cw_snapshot.coordinator.protocol.messages.same_step import KeptPlan
-from cw_snapshot.coordinator.records.jobs.local import check_name
+from cw_snapshot.coordinator.protocol.messages.same_step import StoredPlan
+from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
@@ -29,11 +29,11 @@ class RescueFolder:
     """
 
     def __init__(self, state_dir: Path, job: str, number: int) -> None:
-        self.path = _of_job(state_dir, job) / str(int(number))
+        self.path = rescues_folder(state_dir, job) / str(int(number))
 
     @classmethod
     def all_of(cls, state_dir: Path, job: str) -> list[RescueFolder]:
-        return [cls(state_dir, job, int(one.name)) for one in _of_job(state_dir, job).glob("[0-9]*")]
+        return [cls(state_dir, job, int(one.name)) for one in rescues_folder(state_dir, job).glob("[0-9]*")]
 
     @contextmanager
     def writing(self, name: str) -> Iterator[IO[bytes]]:
@@ -48,13 +48,13 @@ class RescueFolder:
     def names(self) -> list[str]:
         return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name))
 
-    def keep_plan(self, kept: KeptPlan) -> None:
+    def keep_plan(self, kept: StoredPlan) -> None:
         with self.writing("plan.json") as file:
             file.write(json.dumps(kept).encode())
 
-    def plan(self) -> KeptPlan | None:
+    def plan(self) -> StoredPlan | None:
         with suppress(OSError, ValueError):
-            kept: KeptPlan = json.loads((self.path / "plan.json").read_bytes())
+            kept: StoredPlan = json.loads((self.path / "plan.json").read_bytes())
             return kept
         return None
 
@@ -71,14 +71,14 @@ class RescueFolder:
                 found[path]["first_skipped"] = int(last["first_skipped"])
         return found
 
+    def forget_progress(self) -> None:
+        for path in self.path.glob("progress-*"):
+            path.unlink(missing_ok=True)
+
 
 def drop_rescues(state_dir: Path, job: str, older_than: timedelta = timedelta()) -> None:
     """Delete a job's rescues on this node, unless one was written to within `older_than`."""
     with suppress(OSError):
         times = [one.path.stat().st_mtime for one in RescueFolder.all_of(state_dir, job)]
         if not older_than or time.time() - max(times, default=0) > older_than.total_seconds():
-            shutil.rmtree(_of_job(state_dir, job), ignore_errors=True)
-
-
-def _of_job(state_dir: Path, job: str) -> Path:
-    return state_dir / "same-step" / check_name("job id", job)
+            shutil.rmtree(rescues_folder(state_dir, job), ignore_errors=True)

@@ -307,6 +307,8 @@ class PolicyOptions(_Section):
     paused: bool | None = None
     on_node_loss: Literal["recover", "ignore"] | None = None
     recover: RecoverConfig | None = None
+    same_step: bool | None = None
+    """The jobs start as with `--same-step`, and one that could not go on at the same step is reported."""
     migrate: MigrateConfig | None = None
     spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
     """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""

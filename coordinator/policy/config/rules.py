@@ -80,6 +80,8 @@ class RunningJob:
     """Whether the job runs in containers."""
     unskippable_step: bool = False
     """Since its last take, a job with --same-step has made a step that a recovery could not skip."""
+    no_replay: str = ""
+    """Why a job with --same-step could skip no step, once it has begun to train."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +122,7 @@ class JobRules:
     recover: RecoverConfig | None = None
     """How the job is recovered after losing a node; None unless its policy says `on_node_loss: recover`."""
     migrate: MigrateConfig | None = None
+    same_step: bool = False
     spares: tuple[str, ...] = ()
     free_after: timedelta = FREE_AFTER
     """The grace period of the runner's prunes; the same for all policies of a file."""
@@ -184,6 +187,7 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
         recover=_first(RecoverConfig(), own.recover, shared.recover) if recovers else None,
         migrate=own.migrate or shared.migrate,
+        same_step=_first(False, own.same_step, shared.same_step),
         spares=tuple(_first([], own.spares, shared.spares)),
     )
 

@@ -14,6 +14,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
@@ -364,6 +365,9 @@ class HealthChecker:
         told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
         seen = (ContainerTree(node, **one) for node, answer in told.items() for one in answer["trees"])
         return sorted(one.tree for one in seen if one.runs and one.owner == job.owner and not one.trees)
+
+    def nodes_that_refuse_replay(self, job: ClusterJob) -> list[str]:
+        return [job.nodes[tree] for tree in refusing_trees(job, self._cluster())]
 
     def silent_nodes(self, job: ClusterJob) -> list[str]:
         awake = survey_nodes(job.id, self._cluster(), job.nodes).awake

@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.policy.healing.outages import (
 )
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
 from cw_snapshot.errors import CwError
@@ -134,6 +135,19 @@ class AutoRecovery:
             self._check_at = now + _SLOW_INTERVAL
             await supervisor.check_spares(job)
             await self._check_stay(job)
+            await self._check_replay(job, rules)
+
+    async def _check_replay(self, job: ClusterJob, rules: RecoverConfig | None) -> None:
+        """Recover a job whose ranks have refused a replay after its `recover` has died. They still run."""
+        supervisor = self._supervisor
+        if not (rules and supervisor.open and job.restored_from and wants_same_step(job.labels)):
+            return
+        if nodes := await supervisor.in_thread(supervisor.checker.nodes_that_refuse_replay, job):
+            from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
+
+            await self._on_nodes_lost(
+                job, Liveness(lost=nodes, causes=dict.fromkeys(nodes, "unfinished")), rules
+            )
 
     async def _check_stay(self, job: ClusterJob) -> None:
         """Say before any loss that a job's containers could not be rolled back."""
@@ -439,6 +453,9 @@ class AutoRecovery:
         parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
         parts += _routes(report["trees"])
         parts.append(f"down for {least}{outage:.1f} s")
+        if replay := report.get("same_step"):
+            lost = replay["steps_lost"]
+            parts.append(f"a rollback: {replay['reason']}" if lost is None else f"{lost} steps lost")
         parts.append(f"{redone_text(redone, steps)} of work to redo")
         supervisor.lost = ()
         supervisor.log(

@@ -156,7 +156,7 @@ def _cluster_jobs(
         return
     # gRPC takes as much memory as all the rest of a runner.
     from cw_snapshot.coordinator.cluster.agents import Cluster
-    from cw_snapshot.coordinator.cluster.hook_states import has_unskippable_step
+    from cw_snapshot.coordinator.cluster.hook_states import policy_view
     from cw_snapshot.coordinator.cluster.jobs import may_run
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
@@ -166,6 +166,7 @@ def _cluster_jobs(
             if not (seen_running(job) or may_run(jobs, job, cluster, log)):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
+            unskippable, no_replay = policy_view(job, cluster) if wants_same_step(job.labels) else (False, "")
             # Whole seconds keep the value stable.
             found = RunningJob(
                 job.id,
@@ -180,6 +181,7 @@ def _cluster_jobs(
                 owner=owner_of(job),
                 shared=job if jobs.shared and not namespace_of(job.owner) else None,
                 in_container=job.in_containers,
-                unskippable_step=wants_same_step(job.labels) and has_unskippable_step(job, cluster),
+                unskippable_step=unskippable,
+                no_replay=no_replay,
             )
             yield sanitize_job(found)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+
 if TYPE_CHECKING:  # it imports pydantic, which `status` can do without
     from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
 
@@ -35,6 +37,18 @@ def actions_of(rules: JobRules) -> list[str]:
     """Return the kinds of healing that a policy asks for. A paused policy asks for none."""
     wanted = {RECOVER: rules.recover, MIGRATE: rules.migrate}
     return [action for action, config in wanted.items() if config and not rules.paused]
+
+
+def same_step_obstacles(job: RunningJob, rules: JobRules) -> list[Obstacle]:
+    """Return why a job whose policy has `same_step` would only be rolled back."""
+    if not rules.same_step or rules.paused or job.nodes < 2:
+        return []
+    if not wants_same_step(job.labels):
+        fix = "give it `--same-step` at its next start from the beginning"
+        return [Obstacle(RECOVER, "not-same-step", "it runs without the hook, and would lose steps", fix)]
+    fix = "remove that cause; docs/guides/same-step.md says which jobs can be replayed"
+    message = f"it would lose steps: {job.no_replay}"
+    return [Obstacle(RECOVER, "not-same-step", message, fix)] if job.no_replay else []
 
 
 def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:

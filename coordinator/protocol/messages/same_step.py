@@ -16,6 +16,10 @@ def wants_same_step(labels: Mapping[str, str]) -> bool:
     return labels.get(LABEL) == "on"
 
 
+def with_same_step(labels: Mapping[str, str], *, on: bool) -> dict[str, str]:
+    return {**labels, LABEL: "on"} if on else dict(labels)
+
+
 class HookQuestion(TreeQuestion):
     who: NotRequired[Mapping[str, Any]]
     """The caller. The agent sets this."""
@@ -47,14 +51,16 @@ class RescueQuestion(JobQuestion):
     """The trees that run here."""
 
 
-class KeptPlan(TypedDict):
+class StoredPlan(TypedDict):
     number: int
     snapshot: str
     """The newest snapshot when it was made. After a later one, it is outdated."""
     plan: ReplayPlan
+    newest_step: int
+    """The last step that any survivor had finished."""
 
 
-class KeptRescue(KeptPlan):
+class StoredRescue(StoredPlan):
     files: list[str]
     refusal: str
 
@@ -62,12 +68,12 @@ class KeptRescue(KeptPlan):
 class RescueAnswer(TypedDict):
     reports: list[RescueReport]
     problems: list[str]
-    kept: list[KeptRescue]
+    kept: list[StoredRescue]
     """The earlier rescues that this node has files of."""
 
 
 class SaveQuestion(JobQuestion):
-    kept: KeptPlan
+    kept: StoredPlan
     trees: list[int]
 
 
@@ -86,13 +92,18 @@ class OfferAnswer(TypedDict):
 
 
 class FetchQuestion(OfferQuestion):
-    kept: KeptPlan
+    kept: StoredPlan
     sources: dict[str, tuple[str, int]]
     """The host and port that offer each file."""
 
 
 class ReplayQuestion(TreeQuestion):
-    kept: KeptPlan
+    kept: StoredPlan
+
+
+class OutcomeAnswer(TypedDict):
+    report: dict[str, Any] | None
+    """That of the last replay which a standby of this node has led; None while it is under way."""
 
 
 STATUS = Topic[HookQuestion, HookAnswer]("same-step")
@@ -101,4 +112,5 @@ SAVE = Topic[SaveQuestion, FilesAnswer]("same-step-save")
 OFFER = Topic[OfferQuestion, OfferAnswer]("same-step-offer")
 FETCH = Topic[FetchQuestion, NoAnswer]("same-step-fetch")
 REPLAY = Topic[ReplayQuestion, NoAnswer]("same-step-replay")
+OUTCOME = Topic[JobQuestion, OutcomeAnswer]("same-step-outcome")
 DROP = Topic[JobQuestion, NoAnswer]("same-step-drop")

@@ -133,6 +133,10 @@ class Standby:
     """
     has_seen_job: bool = False
     """For a spare: whether the job has run while it waited, so that a missing tree is lost and not late."""
+    same_step: bool | None = None
+    """Whether it was given `--same-step`. None if it can't have the hook: it lacks `--stay`, or its agent is
+    too old.
+    """
 
     @property
     def spare(self) -> bool:
@@ -158,6 +162,7 @@ class Standby:
             early,
             document.get("deciding", True),
             document.get("has_seen_job", False),
+            document.get("same_step"),
         )
 
 

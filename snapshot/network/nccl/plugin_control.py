@@ -25,6 +25,8 @@ from typing import Any
 
 from cw_snapshot._system.libc import setns
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel.access import rights
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
 
 _ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
 """Matches the line of one of our control sockets in /proc/net/unix (proc_net(5)), and captures its flags,
@@ -160,7 +162,7 @@ def _exchange(
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         deadline = time.monotonic() + patience.total_seconds()
         connection.settimeout(patience.total_seconds())
-        connection.connect("\0" + name[1:])
+        call_as(_known_user(pid), lambda: connection.connect("\0" + name[1:]))
         # Credentials of the process that called listen(2), from which ours may have inherited the socket
         # (unix(7)).
         peer, uid, _ = _UCRED.unpack(
@@ -172,6 +174,16 @@ def _exchange(
         sent = socket.send_fds(connection, [data[:1]], descriptors) if descriptors else 0
         connection.sendall(data[sent:])
         return parse_answer(_read_line(connection, deadline) or b'{"error": "it closed the connection"}')
+
+
+def _known_user(pid: int) -> Credentials | None:
+    """Return whom to connect as. Our libraries serve only root and their own user, and in a rootless sandbox
+    our root has no uid.
+    """
+    if Path(f"/proc/{pid}/ns/user").samefile("/proc/self/ns/user"):
+        return None
+    own = rights.of_process(pid)
+    return Credentials(own.uid, own.gid)
 
 
 def _read_line(connection: socket.socket, deadline: float) -> bytes:

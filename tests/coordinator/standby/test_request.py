@@ -18,6 +18,7 @@ from cw_snapshot.snapshot.native import program
 def test_what_the_program_sends_is_understood(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = ["--job-id=a", "--nnodes", "4", "--label", "k=v", "--gpu", "--grace", "2m", "--socket", "s"]
+    options += ["--stay", "--same-step"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
         agent.bind("s")
         agent.listen()
@@ -30,6 +31,7 @@ def test_what_the_program_sends_is_understood(tmp_path, monkeypatch):
     assert standby.wait() == 9
     assert (request.kind, request.job, request.tree, request.trees) == ("begin", "a", 3, 4)
     assert (request.labels, request.gpu, request.grace.seconds) == ({"k": "v"}, True, 120)
+    assert request.stay and request.same_step
     assert request.command == ["train", "--nnodes=9"]
 
 
@@ -50,7 +52,8 @@ def test_nothing_starts_without_an_agents_word(words, status, told):
 
 
 @pytest.mark.parametrize(
-    "field", ["job-id=../a", "nnodes=2", "node-rank=-1", "label=kubernetes.pod=x", "files=redirect"]
+    "field",
+    ["job-id=../a", "nnodes=2", "node-rank=-1", "label=kubernetes.pod=x", "files=redirect", "same-step="],
 )
 def test_refused_values(field):
     with pytest.raises(CwError):

@@ -23,6 +23,6 @@ def test_it_asks_again_while_its_own_agent_is_slow(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(deadlines, "RETRY", timedelta())
     caller, record = (
         SimpleNamespace(node="n1", tree=0, key="7-1"),
-        SimpleNamespace(status=tmp_path / "status"),
+        SimpleNamespace(status=tmp_path / "status", labels={}),
     )
     assert stay.reason_to_stay(caller, record) == "it has lost rank 1"

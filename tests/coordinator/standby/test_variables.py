@@ -9,6 +9,7 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.standby import on_begin
+from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 NEWER = asdict(Standby("job", 0, 2, "n1", TargetContainer(Placeholder(1, 1), "", None), connects_early=True))
@@ -34,3 +35,23 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller.standbys.pop_answer.return_value = word
     on_begin._wait_for_decision(caller, MagicMock(), 0)
     assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2
+
+
+@pytest.mark.parametrize(
+    ("asked", "policy", "expected"),
+    [
+        ((False, False), "", False),
+        ((False, True), "", True),
+        ((False, False), "all", True),
+        ((False, None), "all", False),
+        ((True, None), "", "rank 1 on n1"),
+    ],
+)
+def test_all_trees_get_the_same_step_hook_or_none(asked, policy, expected, monkeypatch):
+    monkeypatch.setattr(on_begin, "same_step_policy", lambda *_: policy)
+    standbys = [Standby.from_json(NEWER | {"tree": tree, "same_step": one}) for tree, one in enumerate(asked)]
+    if isinstance(expected, bool):
+        assert on_begin._gets_hook(MagicMock(), standbys) is expected
+    else:
+        with pytest.raises(UsageError, match=expected):
+            on_begin._gets_hook(MagicMock(), standbys)

@@ -1,0 +1,47 @@
+"""Puts the same-step hook into a job's environment, and its files where containers see them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from cw_snapshot.same_step import waiting
+from cw_snapshot.snapshot.files.library_builds import real_folder
+
+_INSTALLED = Path(waiting.__file__).parent
+_COPY = "same-step"
+
+
+def with_hook(base: Mapping[str, str], mounted: Path | None = None) -> dict[str, str]:
+    """Return a job's environment, with the hook first on its PYTHONPATH.
+
+    :param mounted: where the job's container sees the folder of :func:`publish_hook`.
+    """
+    site = (mounted / _COPY if mounted else _INSTALLED) / "site"
+    defaults = {
+        waiting.WAIT_VARIABLE: "540",  # less than torch's timeout, so that the job reports the first error
+        # With torch's default, its watchdog ends the process without an abort that we could delay.
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+    }
+    return {**defaults, **base, "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")]))}
+
+
+def publish_hook(folder: Path) -> None:
+    """Copy the hook into the folder that containers mount. A rank loads all of it together with torch, so an
+    upgrade can replace it under running jobs, and snapshots don't need it.
+    """
+    _copy_sources(_INSTALLED, folder / _COPY)
+
+
+def _copy_sources(source: Path, target: Path) -> None:
+    with real_folder(target) as real:  # a container with a writable mount could plant links
+        for one in source.iterdir():
+            if one.suffix == ".py":
+                (new := real / f".{one.name}.new").unlink(missing_ok=True)
+                with new.open("xb") as file:
+                    file.write(one.read_bytes())
+                    os.fchmod(file.fileno(), 0o644)
+                new.replace(real / one.name)
+            elif any(one.glob("*.py")):
+                _copy_sources(one, real / one.name)

@@ -1,0 +1,55 @@
+"""How a policy's `same_step` reaches the start of a job, since no runner starts one.
+
+The runner saves its policies' selectors with its state, where `run` and the agents of containers read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage, cluster_documents
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import StateDamagedError
+from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:  # it imports pydantic, which most starts can do without
+    from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+
+_FOLDER, _NAME = "policy/starts", "same-step"
+
+
+def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> None:
+    """Save which jobs get the hook. The policies that don't ask for it count too, since the first one wins.
+
+    :raises CwError: the store can't be reached, or another runner leads.
+    """
+    from cw_snapshot.coordinator.policy.config.rules import rules_of
+
+    rules = rules_of(document)
+    policies = [
+        {"name": one.name, "selector": one.selector.model_dump(), "on": rules[one.name].same_step}
+        for one in document.policies
+    ]
+    new = {"policies": policies} if any(one["on"] for one in policies) else {}
+    with suppress(StateDamagedError):
+        if new == (documents.read(_FOLDER, _NAME) or {}):
+            return
+    documents.write(_FOLDER, _NAME, new)
+
+
+def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> str:
+    """Return the name of the policy that asks for the hook in a job that is about to start, or "".
+
+    Nothing here may keep a job from starting. The runner reports one that should have the hook, and has not.
+    """
+    with suppress(CwError, LookupError, TypeError, ValueError):
+        for policy in cluster_documents(settings).read(_FOLDER, _NAME)["policies"]:
+            from cw_snapshot.coordinator.policy.config.model import JobSelector
+            from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects
+
+            starting = RunningJob(job, 0, 0.0, labels, namespace=namespace)
+            if (selected := selects(JobSelector(**policy["selector"]), starting)) is not False:
+                return str(policy["name"]) if selected and policy["on"] else ""
+    return ""

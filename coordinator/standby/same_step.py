@@ -1,0 +1,76 @@
+"""The standbys' part in a same-step recovery. See "In containers" in docs/internals/same-step.md.
+
+Invariant: of all who see a loss, only the standby that gets the first lost tree ends the survivors, after it
+has rescued them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, ReplayRefusedError, SameStepRecovery
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.errors import CwError
+
+
+def rescue_survivors(
+    caller: StandbyClient, rollback: ContainerRollback, found: ContainerSurvey, snapshot: str
+) -> str:
+    """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
+    caller.log(f"rescuing the newest state of {caller.job} from its surviving ranks")
+    recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
+    recovery.rescue([(one.node, one.tree) for one in found.seen if one.runs], snapshot)
+    return recovery.report.reason
+
+
+class StandbyReplay:
+    """Leads the replay of a job that the standby of tree 0 restores in a rollback."""
+
+    def __init__(
+        self, caller: StandbyClient, rollback: ContainerRollback, snapshot: str, nodes: Sequence[str]
+    ) -> None:
+        """Find what was rescued, and begin to copy it to `nodes`. Call this before the restore."""
+        self._caller, self._rollback = caller, rollback
+        self._job: ClusterJob | None = None
+        self._save(leading=True)
+        found = rollback.survey()
+        self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
+        recovery.report.reason = ((found.loss and found.loss.order) or {}).get("no_replay", "")
+        if not recovery.report.reason:
+            recovery.rescue([], snapshot)
+            recovery.begin_copy(nodes)
+
+    def hand_over(self) -> None:
+        """Give the restored job its plan, and say in the container's log what follows."""
+        caller, recovery = self._caller, self._recovery
+        self._job = recovery.hand_over_recorded(caller.records.cluster)
+        if recovery.target is None:
+            caller.log(f"a rollback, not the same step: {recovery.report.reason}")
+        else:
+            caller.log(f"{caller.job} skips to step {recovery.target}, at which it was rescued")
+
+    def follow(self) -> None:
+        """Wait for the proof. If a rank refuses the replay, have the job rolled back once more."""
+        recovery = self._recovery
+        try:
+            if self._job:
+                recovery.await_proof(self._job, self._tree_has_ended)
+        except ReplayBrokenError as error:
+            recovery.report.reason = str(error)
+            if isinstance(error, ReplayRefusedError):
+                with suppress(CwError):  # the rank that has refused ends by itself, and then stays
+                    self._rollback.end_survivors(self._rollback.survey(), no_replay=str(error))
+        self._save(leading=False)
+
+    def _tree_has_ended(self) -> bool:
+        view = self._caller.own_tree()
+        return not (view and view.runs)
+
+    def _save(self, *, leading: bool) -> None:
+        report = None if leading else asdict(self._recovery.report)
+        save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report)

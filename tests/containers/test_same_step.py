@@ -1,0 +1,105 @@
+"""A real training loses a container, and goes on at the same step, with the losses of an undisturbed run."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.containers.image import with_torch
+from tests.containers.lost_nodes import Ranks
+from tests.containers.runtimes import Box
+from tests.engine import eventually
+from tests.lab.cluster import TRAINING
+from tests.lab.conftest import make_lab, undisturbed_training  # noqa: F401
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(600)]
+
+STEPS = 25
+
+
+class Training(Ranks):
+    def __init__(self, engine, lab, podman):
+        super().__init__(engine, lab, podman)
+        self.boxes: list[Box] = []
+
+    def rank(self, rank: int, node: str, *options: str, **how) -> Box:
+        """The image's variables come before the standby, as they do in a real image."""
+        network, address = self.network()
+        self.master = self.master or address
+        (_, *variables, python), volumes = with_torch()
+        env = dict(one.split("=", 1) for one in variables) | {"GLOO_SOCKET_IFNAME": "eth0"}
+        env |= {"RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": self.master, "MASTER_PORT": 2000}
+        command = [
+            python,
+            "/examples/train_ddp.py",
+            *TRAINING[1:],
+            "--out",
+            "/out",
+            "--slow-while",
+            "/out/slow",
+        ]
+        how |= {"volumes": [*volumes, f"{self.out}:/out"], "network": network, "env": env}
+        place = ("--nnodes", "2", "--node-rank", str(rank), "--stay")
+        self.boxes.append(self.agents[node].run(self.podman, "train", command, *place, *options, **how))
+        return self.boxes[-1]
+
+    def protected(self, **how) -> tuple[Box, Box]:
+        """Start it, take it and let it train on. One container's option is enough."""
+        boxes = self.rank(0, "n1", **how), self.rank(1, "n2", "--same-step", **how)
+        self.wait_steps(10)
+        self.snapshot()
+        self.wait_steps(STEPS)
+        return boxes
+
+    def rescued(self, pattern: str):
+        return list((self.lab.folder / "nodes").glob(f"*/same-step/train/*/{pattern}"))
+
+    def recover(self, *options: str):
+        return self.engine.ok("recover", "train", *self.on_node("n1"), *options, "--json").json
+
+
+@pytest.fixture
+def job(engine, make_lab, podman):  # noqa: F811
+    yield (made := Training(engine, make_lab(nodes=4, nics=1), podman))
+    print(*(box.logs()[-3000:] for box in made.boxes), sep="\n== the next container\n")
+
+
+@pytest.mark.quick("same-step")
+def test_an_ordinary_users_job_loses_no_step(job, undisturbed_training):  # noqa: F811
+    os.chown(job.out, 1000, 1000)
+    first, second = job.protected(user=1000)
+    assert job.engine.ok("ps", *job.on_node("n1"), "--json").json["cluster_jobs"][0]["same_step"] == "ready"
+    job.power_off("n2", second, confirmed=False)
+    spare = job.rank(2, "n3", user=1000)
+    spare.await_log("no proof of death")
+    report = job.recover("--assume-dead", "n2", "--proof-timeout", "1s")
+    assert report["same_step"]["steps_lost"] == 0, (report, first.logs(), spare.logs())
+    assert report["same_step"]["skipped_steps"] > report["redone_steps"]
+    assert f"skips to step {report['same_step']['step']}," in first.logs()
+    assert not job.rescued("*")
+    assert job.finish() == undisturbed_training
+    assert [first.wait(), spare.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_the_containers_do_it_alone_twice_and_roll_back_from_a_damaged_rescue(job, undisturbed_training):  # noqa: F811
+    first, second = job.protected()
+    spares = [job.rank(2, "n3"), job.rank(3, "n4")]
+    for spare in spares:
+        spare.await_log("waiting as a spare")
+    job.power_off("n1", first)
+    spares[0].await_log("skips to step")
+    assert "rescuing" in spares[0].logs() and "rescuing" not in spares[1].logs()
+    eventually("it is proven", lambda: not job.rescued("*"), 100)
+    job.wait_steps(STEPS)
+
+    second.remove()
+    eventually("it is rescued", lambda: job.rescued("tensors-*"), 100, 0.01)
+    for path in job.rescued("tensors-*"):
+        os.truncate(path, path.stat().st_size - 1)
+    logs = spares[0].await_log("a rollback, not the same step")
+    assert logs.count("skips to step") == 2
+    assert "the rescued tensors can't be installed" in logs.partition("not the same step")[2]
+    assert job.finish() == undisturbed_training
+    assert [spare.wait() for spare in spares] == [0, 0]
