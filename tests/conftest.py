@@ -125,10 +125,11 @@ def prefork_server() -> Iterator[str]:
 @pytest.fixture
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
     """Let this test's commands and lab agents start without their imports (tests/prefork)."""
-    if request.node.get_closest_marker("quick") or request.config.getoption("--no-prefork"):
+    if request.config.getoption("--no-prefork"):
         yield
         return
-    with prefork.using(request.getfixturevalue("prefork_server")):
+    quick = request.node.get_closest_marker("quick") is not None
+    with prefork.using(request.getfixturevalue("prefork_server"), only_repeats=quick):
         yield
 
 

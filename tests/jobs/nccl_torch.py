@@ -5,9 +5,11 @@ the CPU, and their losses depend on all that NCCL has ever carried. FSDP2 packs 
 its calls mean something. Ranks write `rank step losses`, as those of examples/train_ddp.py do.
 """
 
+# ruff: noqa: E402
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import os
 import random
@@ -15,12 +17,17 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+gc.disable()  # imports make many objects and little garbage: searching them costs each rank a second
+
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
+
+gc.freeze()
+gc.enable()
 
 RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 WIDTH = 8

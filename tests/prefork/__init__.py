@@ -6,12 +6,14 @@ Imports are most of what a command costs, and the tests start thousands of comma
 limits, user or cgroup, executes the command itself.
 
 A fork cannot show a fault of a command's start, such as an import that comes too late. So tests that are
-marked `quick` start every program afresh, and so do all tests with `--no-prefork`.
+marked `quick` start their agents afresh, and each command the first time that it has these options. With
+`--no-prefork` everything starts afresh.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -32,6 +34,8 @@ _ENVIRONMENT.pop("PYTHONUNBUFFERED", None)  # as conftest.py does, but after imp
 
 address: str | None = None
 """The server's socket, while the current test uses forks."""
+_started: set[tuple[str, ...]] | None = None
+"""The kinds of commands that have started afresh, while the current test forks only repeats."""
 
 
 @contextmanager
@@ -61,7 +65,15 @@ def forked(command: Sequence[str | Path]) -> list[str | Path]:
 
     :param command: `cw-snapshot ...`, `python [-I] -m MODULE ...` or `python SCRIPT ...`.
     """
+    if _started is not None and (kind := _kind(command)) not in _started:
+        _started.add(kind)
+        return [*command]
     return [sys.executable, *_client("wait"), *command] if address else [*command]
+
+
+def _kind(command: Sequence[str | Path]) -> tuple[str, ...]:
+    """Return the words of a command line without those that look like values: ids, nodes, paths, numbers."""
+    return tuple(word for word in map(str, command) if re.fullmatch(r"[a-z_.-]+|/.*\.py", word))
 
 
 def _client(mode: str) -> tuple[str, ...]:
@@ -69,8 +81,15 @@ def _client(mode: str) -> tuple[str, ...]:
 
 
 @contextmanager
-def using(socket: str) -> Iterator[None]:
-    """Let `forked`, and the labs that this process brings up, use the server at `socket`."""
+def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
+    """Let `forked`, and the labs that this process brings up, use the server at `socket`.
+
+    :param only_repeats: start agents afresh, and the first command of each kind.
+    """
+    if only_repeats:
+        with patch(f"{__name__}._started", set()), patch(f"{__name__}.address", socket):
+            yield
+        return
     start = agents._start
 
     def start_forked(*arguments: Any) -> subprocess.Popen[str]:

@@ -28,3 +28,9 @@ def test_a_fork_gets_the_callers_state_and_gives_its_status(prefork_server: str,
         done = subprocess.run(command, input=b"typed", stdout=subprocess.PIPE, check=False, **options)
         assert done.returncode == status
         assert json.loads(done.stdout) == [is_fork, str(tmp_path), end, "typed", umask]
+
+
+def test_only_repeats_of_a_command_are_forks() -> None:
+    lines = ["take a --to n1", "take a --to n2", "take a --stop", "restore a", "take a --stop"]
+    with prefork.using("socket", only_repeats=True):
+        assert ["socket" in prefork.forked(line.split()) for line in lines] == [0, 1, 0, 0, 1]

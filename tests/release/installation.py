@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.lab import labs
+from tests.build import cached_below
 from tests.engine import Engine
 from tests.prefork import forked
 
@@ -92,7 +93,7 @@ def build_release(source: Path, commit: str, *, whole: bool = False) -> Path:
     output_of("tar", "xf", "release.tar", cwd=source)
     for unused in () if whole else ("cuda_ckpt_c", "nccl_net_c"):
         (source / unused / "CMakeLists.txt").write_text("")
-    environment = {**os.environ, "PATH": f"{TODAY.parent}:{os.environ['PATH']}"}
+    environment = {**os.environ, **cached_below(source), "PATH": f"{TODAY.parent}:{os.environ['PATH']}"}
     for step in ("-B build -G Ninja", "--build build -j 2", "--install build --prefix ."):
         output_of("cmake", *step.split(), cwd=source, env=environment)
     return source
