@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Callable
@@ -24,8 +25,8 @@ from .step_log import StepLog
 STEP = "the optimizer's step"
 _SEARCH_EVERY = 256
 """Steps between two searches for the objects to watch."""
-_MOST_LATE_MODELS = 8
-"""The hook keeps each model alive that it has seen."""
+_MOST_LATE = 8
+"""Of models, and of optimizers, after the first steps: the hook keeps each alive that it has seen."""
 _MOST_NOTES = 200_000
 
 
@@ -47,7 +48,7 @@ class RankHook:
         """The compiled functions that the glue has called. The models that they call are not seen."""
         self._found: Found = {}
         self._next_search = UNWATCHED_STEPS - 1
-        self._late_models = 0
+        self._late: Counter[str] = Counter()
 
     @property
     def ban(self) -> str:
@@ -60,9 +61,7 @@ class RankHook:
         if id(model) in state.positions:
             return
         log.cannot_skip(f"a new {type(model).__name__} is called")
-        self._late_models += log.step > UNWATCHED_STEPS
-        if self._late_models > _MOST_LATE_MODELS:
-            log.forbid("the script makes new models again and again")
+        self._count_late("models")
         with log.guard:
             state.add_model(model)
             for module in model.modules():
@@ -72,6 +71,17 @@ class RankHook:
             if known := self.regions.watch.found:
                 found = find_state([(type(model).__name__, model)], state.positions, known)
                 self.regions.watch = StateWatch(state.modules, {**known, **found})
+
+    def meet_optimizer(self, optimizer: Any) -> None:
+        if self.ban or optimizer in self.state.optimizers:
+            return
+        self.state.optimizers.append(optimizer)
+        self._count_late("optimizers")
+
+    def _count_late(self, what: str) -> None:
+        self._late[what] += self.log.step > UNWATCHED_STEPS
+        if self._late[what] > _MOST_LATE:
+            self.log.forbid(f"the script makes new {what} again and again")
 
     def check_length(self) -> None:
         if len(self.log.notes) > _MOST_NOTES:
@@ -138,8 +148,10 @@ class RankHook:
         """Ban the job if the body changes more than the state: it is too late for this step's record."""
         log = self.log
         with log.guard:
-            before = self.regions.watch.read(users_code=not frameworks.is_plain_optimizer(optimizer))
-            generators, log.stop = results.random_states(), ""
+            users_code = not frameworks.is_plain_optimizer(optimizer)
+            before = self.regions.watch.read(users_code=users_code)
+            generators, log.stop = results.random_states() if users_code else None, ""
+            buffers = self.state.buffer_versions() if users_code else None
         try:
             yield
         except BaseException as error:
@@ -149,15 +161,17 @@ class RankHook:
             with log.guard:
                 for at, name in self.regions.changes_since(STEP, before):
                     log.forbid(f"{STEP} changes {type(self.state.modules[at]).__name__}.{name}")
-                if results.changed_random_states(generators):
+                if generators and results.changed_random_states(generators):
                     log.forbid("the optimizer draws random numbers")
+                if buffers and buffers != self.state.buffer_versions():  # the record has the earlier values
+                    log.forbid(f"{STEP} changes a model's buffers")
                 log.ban = log.ban or log.stop
 
     def _after_update(self) -> str:
         """Look for new state. Return why the next step can't be skipped, or ""."""
         log, state = self.log, self.state
         stop = "the optimizer has new state" if state.retaint() else ""
-        if log.step >= self._next_search or log.step == 1:
+        if stop or log.step >= self._next_search:
             log.ban = log.ban or frameworks.why_unsupported(state)
         if log.step < self._next_search:
             return stop
@@ -178,5 +192,5 @@ class RankHook:
         return stop if log.step > UNWATCHED_STEPS else ""
 
     def _let_go(self) -> None:
-        self.state.modules, self.state.parameters, self.state.positions = [], [], {}
-        self.regions.watch, self._found = StateWatch(), {}
+        self.state.let_go()
+        self.regions.watch, self._found, self.compiled = StateWatch(), {}, {}

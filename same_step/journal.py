@@ -9,18 +9,19 @@ from collections import deque
 from collections.abc import Sequence
 from itertools import chain, repeat
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from .plan import JournalSummary, neighbours
-from .state import marks
 
 MOST_BYTES = 256 << 20
 _REPORTED_STEPS = 2
 """A journal is at most one step ahead of a plan's target."""
 _FIRST_MESSAGE_BYTES = 1 << 20
+_FIRST, _REST, _VOTE = range(3)
+"""The tags of messages."""
 _PRIME = (1 << 53) - 111
 """Fingerprints stay below this, so that every reader of JSON keeps them exact."""
 
@@ -78,10 +79,12 @@ class StepGate:
         rank, self.world = dist.get_rank(), dist.get_world_size()
         self._group = dist.new_group(backend="gloo")
         nodes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(self.world)]
-        dist.all_gather(nodes, _integers(_node_number()), self._group)
+        dist.all_gather(nodes, torch.tensor([_node_number()], device="cpu"), self._group)
         self._next, self._previous = neighbours([int(one) for one in nodes], rank)
         self.own, self.mirrored = StepJournal(rank), StepJournal(self._previous)
-        self._inbox = torch.empty(_FIRST_MESSAGE_BYTES, dtype=torch.uint8, device="cpu")
+        self._received, self._votes = bytearray(_FIRST_MESSAGE_BYTES), array("q", [0, 0])
+        self._inbox = _as_tensor(self._received)
+        self._own_vote, self._other_vote = _as_tensor(self._votes).chunk(2)
 
     def pass_through(self, step: int, record: StepRecord, plan: int) -> int:
         """Mirror the record and wait for all ranks. Return the number `plan` if all have passed it, or 0."""
@@ -89,9 +92,18 @@ class StepGate:
         pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
         record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
         self.mirror({step: record})
-        votes = _integers(plan, -plan)
-        dist.all_reduce(votes, dist.ReduceOp.MIN, group=self._group)
-        return plan if sum(votes.tolist()) == 0 else 0
+        return self._vote(plan)
+
+    def _vote(self, plan: int) -> int:
+        """A dissemination barrier, of log2(ranks) rounds. gloo's all-reduce is a ring, of twice the ranks."""
+        rank, distance = self.own.rank, 1
+        while distance < self.world:
+            self._votes[0] = plan
+            sending = self._group.send([self._own_vote], (rank + distance) % self.world, _VOTE)
+            self._group.recv([self._other_vote], (rank - distance) % self.world, _VOTE).wait()
+            sending.wait()
+            plan, distance = plan if self._votes[1] == plan else 0, 2 * distance
+        return plan
 
     def mirror(self, records: dict[int, StepRecord]) -> None:
         """Add records to the journal and to its copy. All ranks must call this together."""
@@ -100,31 +112,28 @@ class StepGate:
         for step, record in pickle.loads(self._exchange(pickle.dumps(records))).items():  # noqa: S301
             self.mirrored.add(step, record)
 
-    def _exchange(self, data: bytes) -> bytes:
+    def _exchange(self, data: bytes) -> bytearray:
         """Send bytes to the next node, and return those from the previous one.
 
         Most records fit the first message, which begins with their length: gloo fills a part of a buffer.
         """
-        outgoing = torch.frombuffer(bytearray(len(data).to_bytes(8, "little") + data), dtype=torch.uint8)
-        parts = outgoing[:_FIRST_MESSAGE_BYTES], outgoing[_FIRST_MESSAGE_BYTES:]
-        sending = [
-            dist.isend(part, self._next, self._group, tag) for tag, part in enumerate(parts) if len(part)
-        ]
-        dist.recv(self._inbox, self._previous, self._group, 0)
-        first = marks.bytes_of(self._inbox)
-        end = 8 + int.from_bytes(first[:8], "little")
-        received = bytes(first[8:end])
-        if end > len(first):
-            rest = torch.empty(end - len(first), dtype=torch.uint8, device="cpu")
-            dist.recv(rest, self._previous, self._group, 1)
-            received += marks.bytes_of(rest)
+        outgoing = memoryview(bytearray(len(data).to_bytes(8, "little") + data))
+        parts = (_FIRST, outgoing[:_FIRST_MESSAGE_BYTES]), (_REST, outgoing[_FIRST_MESSAGE_BYTES:])
+        sending = [self._group.send([_as_tensor(part)], self._next, tag) for tag, part in parts if part]
+        self._group.recv([self._inbox], self._previous, _FIRST).wait()
+        end = 8 + int.from_bytes(self._received[:8], "little")
+        received = self._received[8:end]
+        if end > _FIRST_MESSAGE_BYTES:
+            rest = bytearray(end - _FIRST_MESSAGE_BYTES)
+            self._group.recv([_as_tensor(rest)], self._previous, _REST).wait()
+            received += rest
         for one in sending:
             one.wait()
         return received
 
 
-def _integers(*values: int) -> torch.Tensor:
-    return torch.tensor(values, dtype=torch.int64, device="cpu")
+def _as_tensor(memory: Any) -> torch.Tensor:
+    return torch.frombuffer(memory, dtype=torch.uint8)
 
 
 def _node_number() -> int:

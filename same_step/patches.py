@@ -13,7 +13,7 @@ from typing import Any, Callable
 import torch
 
 from .hook import STEP, RankHook
-from .regions import COMPILED, FORWARD
+from .regions import CLIPPING, COMPILED, FORWARD
 from .state import marks
 from .state.call_values import flatten
 from .waiting import await_if_peer_lost
@@ -21,6 +21,10 @@ from .waiting import await_if_peer_lost
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")
 """The methods of a tensor that hand out its values, or its gradient's, without an operator."""
 _is_traced = torch.compiler.is_dynamo_compiling
+
+
+def _is_distributed() -> bool:
+    return bool(torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1)
 
 
 class _Patches:
@@ -37,10 +41,15 @@ class _Patches:
 
     def _set_mode(self, *, active: bool) -> None:
         """Put our dispatch mode beneath the script's own, or take it from there."""
-        modes = [torch._C._get_dispatch_stack_at(at) for at in range(torch._C._len_torch_dispatch_stack())]
-        modes = [torch._C._pop_torch_dispatch_stack(None) for one in modes if not one.is_infra_mode()]
-        others = [one for one in reversed(modes) if one is not self.hook.glue]
-        for mode in [self.hook.glue] * active + others:
+        others = []
+        for at in reversed(range(torch._C._len_torch_dispatch_stack())):
+            mode = torch._C._get_dispatch_stack_at(at)
+            if not hasattr(mode, "_mode_key"):  # torch's own, for tracing, are always beneath
+                torch._C._pop_torch_dispatch_stack(None)
+                others += [mode] * (mode is not self.hook.glue)
+        if active:
+            torch._C._push_on_torch_dispatch_stack(self.hook.glue)
+        for mode in reversed(others):
             torch._C._push_on_torch_dispatch_stack(mode)
 
     @contextmanager
@@ -54,6 +63,7 @@ class _Patches:
             await_if_peer_lost(error)
             raise
         finally:
+            self.hook.pending_update = None  # a script that gets the gate's error may drop its gradients
             self.running, self.journals = "", self.hook.gate is not None and not self.hook.ban
             if self.journals:
                 self._set_mode(active=True)
@@ -73,8 +83,9 @@ class _Patches:
     def _run(self, kind: str, plain: Callable[..., Any], args: Any, kwargs: Any, models: list[Any]) -> Any:
         hook = self.hook
         with self.region(kind):
-            for model in models:
-                hook.meet(model)
+            if self.journals or _is_distributed():  # other processes' models would be kept alive for nothing
+                for model in models:
+                    hook.meet(model)
             hook.check_length()
             if hook.ban or not self.journals:
                 return plain(*args, **kwargs)
@@ -116,6 +127,7 @@ class _Patches:
             compiled = plain(*args, **kwargs)
             if _is_traced():
                 return compiled
+            self.hook.regions.may_trace = False
             # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
             for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
                 torch._dynamo.eval_frame.skip_code(code)
@@ -137,12 +149,12 @@ class _Patches:
 
     def _step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
         hook, call = self.hook, functools.partial(plain, optimizer, *args, **kwargs)
-        if optimizer not in hook.state.optimizers and not hook.ban:  # an inner one too
-            hook.state.optimizers.append(optimizer)
+        if self.forked or not _is_distributed():
+            return call()
+        hook.meet_optimizer(optimizer)  # an inner one too
         if self.running not in ("", STEP):
             hook.log.forbid(f"{STEP} is called inside {self.running}")
-        distributed = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
-        if not (self.in_glue and distributed):
+        if not self.in_glue:
             return call()
         closure = kwargs.get("closure", args[0] if args else None)
         if callable(closure) and not hook.ban:
@@ -205,7 +217,7 @@ def install() -> RankHook:
     torch.autograd.backward = patches.as_region("backward", torch.autograd.backward)
     torch.autograd.grad = patches.as_region("autograd.grad", torch.autograd.grad)
     for name in ("clip_grad_norm_", "clip_grad_value_"):
-        setattr(torch.nn.utils, name, patches.as_region("clipping", getattr(torch.nn.utils, name)))
+        setattr(torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
     for name in _READERS:
         setattr(torch.Tensor, name, patches.as_reader(name))
     os.register_at_fork(after_in_child=patches.after_fork)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import operator
 import types
@@ -13,12 +14,16 @@ from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
 from .state.census import first_difference, take_census
+from .state.changing_line import LineSearch
 from .state.training_state import TrainingState
 from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
 
-FORWARD, COMPILED = "forward", "a compiled function"
+FORWARD, COMPILED, CLIPPING = "forward", "a compiled function", "clipping"
 _VERSION = operator.attrgetter("_version")
+_DDP = torch.nn.parallel.DistributedDataParallel
+_MOST_TRACES = 8
+"""A traced region is slow."""
 
 
 class _Interrupted(NamedTuple):
@@ -36,7 +41,13 @@ class RegionRunner:
         self.hollow_gradients: dict[int, Any] = {}
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
         """Methods of modules that the running region has called, and that a replay calls in its place."""
+        self.may_trace = True
+        """False once the script uses `torch.compile`, which would compile the tracer."""
         self._running: tuple[Any, WatchReading] | None = None
+        self._lines: dict[str, str] = {}
+        """The line that makes each change, by the stop's reason; "" if it was not found."""
+        self._sought: dict[str, tuple[str, Any]] = {}
+        """The reason, and what has changed, by the kind of the region that is traced when it next runs."""
 
     def notes_so_far(self) -> list[Any]:
         """Return the notes of the step under way, for a rescue. A running region gets a census."""
@@ -58,16 +69,25 @@ class RegionRunner:
         """Return a region's assignments to modules. Any change that can't be journaled makes a stop."""
         assigned = {}
         if path := self.watch.changed_since(before):
-            self._log.cannot_skip(f"{kind} changes {path}")
+            self._stop_for_change(kind, path, path)
         for (at, name), value in self.watch.assigned_since(before).items():
             module = self._state.modules[at]
             if type(value) in SCALARS or value is ABSENT or self._can_journal(value):
                 assigned[at, name] = value
-            elif not isinstance(
-                module, torch.nn.parallel.DistributedDataParallel
-            ):  # it lists its buffers anew
-                self._log.cannot_skip(f"{kind} changes {type(module).__name__}.{name}")
+            elif not isinstance(module, _DDP):  # it lists its buffers anew
+                self._stop_for_change(kind, f"{type(module).__name__}.{name}", (at, name))
         return assigned
+
+    def _stop_for_change(self, kind: str, name: str, what: Any) -> None:
+        why = f"{kind} changes {name}"
+        if self.may_trace and why not in self._lines and len(self._lines) < _MOST_TRACES:
+            self._sought.setdefault(kind, (why, what))
+        self._log.cannot_skip(why, self._lines.get(why, ""))
+
+    def _traced(self, call: Callable[[], Any], why: str, search: LineSearch) -> Any:
+        result = search.run(call)
+        self._lines[why] = search.line
+        return result
 
     def _can_journal(self, value: Any) -> bool:
         if isinstance(value, types.MethodType):  # Lightning redirects `forward` for each call
@@ -97,8 +117,13 @@ class RegionRunner:
             if log.first_run:
                 gradients = [] if kind in (FORWARD, COMPILED) else [one.grad for one in state.parameters]
                 self.require_computed(kind, inputs + marks.tensors_in(gradients))
-            generators, versions, weights = results.random_states(), _versions(inputs), self._weights()
-            before = self.watch.read(users_code=kind != "clipping")
+            users_code, versions = kind != CLIPPING, _versions(inputs)
+            generators, weights = (results.random_states(), self._weights()) if users_code else (None, None)
+            before = self.watch.read(users_code=users_code)
+            if kind in self._sought and self.may_trace:
+                why, what = self._sought.pop(kind)
+                search = LineSearch(self.watch.test_for(before, what))
+                call = functools.partial(self._traced, call, why, search)
             self.repeated_calls, self._running = [], (key, before)
         try:
             result = call()
@@ -113,7 +138,7 @@ class RegionRunner:
                 assigned, after = self.changes_since(kind, before), flatten(arguments, [])
                 if versions != _versions(inputs) or not _same_leaves(leaves, after):
                     log.cannot_skip(f"{kind} changes its input")
-                if weights != self._weights():
+                if weights and weights != self._weights():
                     log.cannot_skip(f"{kind} changes the weights")
                     log.unusable = log.stop
                 if kind == "backward" and state.has_other_gradients():
@@ -136,7 +161,7 @@ class RegionRunner:
             return devices.checksum_of(leaf)
         return None
 
-    def _describe(self, kind: str, outcome: Any, generators: dict[str, Any]) -> tuple[Any, ...]:
+    def _describe(self, kind: str, outcome: Any, generators: dict[str, Any] | None) -> tuple[Any, ...]:
         log, pickled, gradients = self._log, io.BytesIO(), []
         pickler = ResultPickler(pickled, self._state)
         try:
@@ -151,7 +176,8 @@ class RegionRunner:
                     storage.cw_level, storage.cw_role, storage.cw_step = marks.TAINTED, "gradient", log.step
         whole = sum(one.nbytes for one in pickler.made) <= self._late.most_bytes
         entries = [results.describe(one, log.step, whole=whole) for one in pickler.made]
-        return pickled.getvalue(), entries, results.changed_random_states(generators), gradients
+        advanced = results.changed_random_states(generators) if generators else {}
+        return pickled.getvalue(), entries, advanced, gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[int]) -> Any:
         state, step = self._state, self._log.step

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import pickle
 import sys
-import traceback
 from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
-from .state.watch import is_library
+from .state.changing_line import users_line
 from .waiting import await_recovery
 
 REFUSED = 86
@@ -17,8 +16,7 @@ REFUSED = 86
 
 
 def _users_line() -> str:
-    lines = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe()))
-    return next((f" ({path}:{line})" for path, line in lines if not is_library(path)), "")
+    return users_line(sys._getframe())
 
 
 class _Guard:
@@ -68,10 +66,10 @@ class StepLog:
         await_recovery("the job must roll back")
         os._exit(REFUSED)
 
-    def cannot_skip(self, why: str) -> None:
+    def cannot_skip(self, why: str, line: str = "") -> None:
         if self.skipping:
             self.refuse(why)
-        self.stop = self.stop or why + _users_line()
+        self.stop = self.stop or why + (line or _users_line())
 
     def forbid(self, why: str) -> None:
         """Ban the job for good. A replay that is not yet proven is refused."""

@@ -62,14 +62,14 @@ def checksum_of(tensor: Any) -> Any:
     return zlib.crc32(marks.bytes_of(tensor)) if on_host(tensor) else _QueuedCopy(tensor, summed=True)
 
 
-def gather(rows: Sequence[Any]) -> list[bytes]:
+def gather(rows: Sequence[Any]) -> list[memoryview]:
     """Return the bytes of many small tensors of one dimension, with one copy for each device and type."""
-    groups: dict[tuple[Any, Any], list[int]] = {}
+    groups: dict[tuple[int, Any], list[int]] = {}
     for at, row in enumerate(rows):
-        groups.setdefault((row.device, row.dtype), []).append(at)
-    found = [b""] * len(rows)
+        groups.setdefault((row.get_device(), row.dtype), []).append(at)
+    found = [memoryview(b"")] * len(rows)
     for members in groups.values():
-        data, begin = bytes(marks.bytes_of(torch.cat([rows[at] for at in members]))), 0
+        data, begin = marks.bytes_of(torch.cat([rows[at] for at in members])), 0
         for at in members:
             end = begin + rows[at].nbytes
             found[at], begin = data[begin:end], end

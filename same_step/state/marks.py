@@ -17,6 +17,8 @@ hollow_storages: weakref.WeakSet[Any] = weakref.WeakSet()
 _UNPATCHED = torch._C.TensorBase
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _NAN = 0xFF
+_MEMORY = ctypes.c_ubyte * (1 << 46)
+"""Longer than any tensor: ctypes would make a class for each length."""
 
 
 def local(tensor: Any) -> Any:
@@ -88,9 +90,17 @@ def bytes_of(tensor: Any) -> memoryview:
         return memoryview(b"")
     if not (address := _UNPATCHED.data_ptr(dense)):
         raise TypeError("a tensor's memory has been freed")
-    array: Any = (ctypes.c_ubyte * dense.nbytes).from_address(address)
+    array: Any = _MEMORY.from_address(address)
     array.owner = dense
-    return memoryview(array).cast("B")
+    return memoryview(array).cast("B")[: dense.nbytes]
+
+
+def part_of(tensor: Any, begin: int, count: int) -> memoryview | None:
+    """Return the bytes of some elements of a host tensor, which must outlive them. None if it has gaps."""
+    if not (tensor.is_contiguous() and (address := _UNPATCHED.data_ptr(tensor))):
+        return None
+    width = tensor.element_size()
+    return memoryview(_MEMORY.from_address(address))[begin * width : (begin + count) * width]
 
 
 def overwrite(tensor: Any, data: bytes) -> None:

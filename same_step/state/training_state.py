@@ -56,6 +56,10 @@ class TrainingState:
             if self.positions.setdefault(id(module), len(self.modules)) == len(self.modules):
                 self.modules.append(module)
 
+    def let_go(self) -> None:
+        """Keep nothing of the script's alive."""
+        self.modules, self.positions, self.optimizers, self.parameters, self._storages = [], {}, [], [], []
+
     def add_average(self, storage: Any) -> None:
         storage.cw_role = "state"
         self._averages.append(weakref.ref(storage))
@@ -72,6 +76,9 @@ class TrainingState:
 
     def buffers(self) -> list[Any]:
         return [one for module in self.modules for one in module._buffers.values() if one is not None]
+
+    def buffer_versions(self) -> list[tuple[int, int]]:
+        return [(id(one), one._version) for one in self.buffers() if not one.is_inference()]
 
     def _entry(self, parameter: Any) -> dict[str, Any]:
         entry = {"": parameter}
@@ -131,18 +138,16 @@ class TrainingState:
 
     def fingerprints(self, step: int, *, of_all: bool) -> list[int]:
         """Return a checksum for each parameter, of a slice of its gradient and at times of its state."""
-        owners, slices, averages = [], [], self._average_tensors()
-        with torch.no_grad():
-            for at, parameter in enumerate(self.parameters + averages):
-                tensors = [] if (gradient := parameter.grad) is None else [gradient]
-                if of_all or (at + step) % _TURNS == 0:
-                    tensors += filter(torch.is_tensor, self._entry(parameter).values())
-                for tensor in tensors:
-                    owners.append(at)
-                    slices.append(_slice(marks.local(tensor), step))
-            found = [0] * (len(self.parameters) + len(averages))
-            for at, data in zip(owners, devices.gather(slices)):
-                found[at] = zlib.crc32(data, found[at])
+        parameters = self.parameters + self._average_tensors()
+        sampled = [(at, gradient) for at, one in enumerate(parameters) if (gradient := one.grad) is not None]
+        for at in range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS):
+            entry = self._entry(parameters[at]).values()
+            sampled += [(at, one) for one in entry if isinstance(one, torch.Tensor)]
+        found = [0] * len(parameters)
+        # The second term moves on where the number of slices is a multiple of the turns.
+        slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS)
+        for (at, _), data in zip(sampled, slices):
+            found[at] = zlib.crc32(data, found[at])
         return found
 
     def buffer_values(self) -> list[bytes]:
@@ -155,7 +160,7 @@ class TrainingState:
                     buffers[at] = buffer.new_empty(0)
                 else:
                     self._large_buffers[at] = None
-        return devices.gather([one.reshape(-1) for one in buffers])
+        return list(map(bytes, devices.gather([one.reshape(-1) for one in buffers])))
 
     def save(self, file: IO[bytes]) -> list[int]:
         """Write each parameter with its optimizer state, and return the offset of each."""
@@ -218,13 +223,28 @@ def _form(tensor: Any) -> tuple[Any, ...]:
     return tuple(marks.local(tensor).shape), tensor.dtype
 
 
-def _slice(tensor: Any, step: int) -> Any:
-    if tensor.is_sparse:
-        raise TypeError("a gradient is sparse")
-    if (count := tensor.numel()) > _LEAST_SLICE:
-        size = max(_LEAST_SLICE, count // _SLICES)
-        # The second term moves on where the number of slices is a multiple of the turns.
-        begin = min((step + step // _TURNS) % -(-count // size) * size, count - size)
-        if tensor.is_contiguous() or 0 not in tensor.stride():
-            return tensor.as_strided((size,), (1,), tensor.storage_offset() + begin)
-    return tensor.reshape(-1)[:_LEAST_SLICE] if tensor.dim() != 1 else tensor
+def _slices(tensors: list[Any], number: int) -> list[Any]:
+    """Return the bytes of each tensor's slice of this number. On the host, that needs no operator."""
+    found: list[Any] = []
+    views = {}
+    for tensor in tensors:
+        if tensor.is_sparse:
+            raise TypeError("a gradient is sparse")
+        begin, size = 0, (count := tensor.numel())
+        if count > _LEAST_SLICE:
+            size = max(_LEAST_SLICE, count // _SLICES)
+            begin = min(number % -(-count // size) * size, count - size)
+        data = marks.part_of(tensor, begin, size) if devices.on_host(tensor) else None
+        if data is None:
+            views[len(found)] = tensor, begin, size
+        found.append(data)
+    with torch.no_grad():
+        for at, data in zip(views, devices.gather([_view(*one) for one in views.values()])):
+            found[at] = data
+    return found
+
+
+def _view(tensor: Any, begin: int, size: int) -> Any:
+    if tensor.is_contiguous() or (size < tensor.numel() and 0 not in tensor.stride()):
+        return tensor.as_strided((size,), (1,), tensor.storage_offset() + begin)
+    return tensor.reshape(-1)[:_LEAST_SLICE]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import functools
 import gc
 import itertools
@@ -67,8 +68,11 @@ _sort: Callable[[type], str] = functools.lru_cache(4096)(_find_sort)
 def _children(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
     """Yield what an object leads to. Under the key None is what belongs to the object itself."""
     kind = type(value)
+    if _sort(kind) == "container" and _is_users(sys.modules.get(kind.__module__)):
+        yield from ((None, getattr(value, "__dict__", None)), (None, kind))
     if issubclass(kind, dict):
-        yield from ((key, item) for key, item in list(dict.items(value)) if not _is_hidden(key, item))
+        items = ((key, item) for key, item in list(dict.items(value)) if not _is_hidden(key, item))
+        yield from (("<tensor>" if isinstance(key, torch.Tensor) else key, item) for key, item in items)
     elif issubclass(kind, (list, tuple, deque)):
         yield from enumerate(list(value))
     elif kind is types.CellType:
@@ -86,15 +90,19 @@ def _children(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
             yield from ((None, one) for one in (*gc.get_referents(vars(value)), *value.__bases__))
     elif _sort(kind) == "object":
         yield from ((None, getattr(value, "__dict__", None)), (None, kind))
+        if _has_slots(kind):
+            yield from ((None, one) for one in gc.get_referents(value))
         if issubclass(kind, torch.nn.Module) and id(value) not in known:  # so its buffers are not journaled
             yield from list(vars(value).get("_buffers", {}).items())
 
 
+def _has_slots(kind: type) -> bool:
+    return any(vars(one).get("__slots__") for one in kind.__mro__)
+
+
 def _is_hidden(key: Any, item: Any) -> bool:
     """Tell whether an entry is Python's own, is journaled in another way, or is a module's unused part."""
-    if type(key) is not str:
-        return isinstance(key, torch.Tensor)  # an optimizer's state
-    return (
+    return type(key) is str and (
         key.startswith("__") or key in ("_buffers", "_parameters") or (key in _OF_EVERY_MODULE and not item)
     )
 
@@ -151,6 +159,21 @@ def _version(value: Any) -> Any:
     return str(value.bit_generator.state if hasattr(value, "bit_generator") else value)
 
 
+class _Probe:
+    def __init__(self) -> None:
+        self.value = _END
+
+
+_HIDES_ATTRIBUTES = not gc.get_referents(vars(_probe := _Probe()))
+"""Early releases of Python 3.13 report no contents of an object's `__dict__`, but do of a copy."""
+
+
+def _contents(containers: list[Any]) -> list[Any]:
+    if _HIDES_ATTRIBUTES:
+        containers = [one.copy() if type(one) is dict else one for one in containers]
+    return gc.get_referents(*containers)
+
+
 def _identical(old: Collection[Any], new: Collection[Any]) -> bool:
     return len(old) == len(new) and all(map(operator.is_, old, new))
 
@@ -164,14 +187,21 @@ class _Group:
         self._others: list[tuple[str, Any]] = []
         for path, value in found:
             sort = _sort(type(value))
-            if sort == "container" and not _is_large(value):
+            if (sort == "container" and not _is_large(value)) or (
+                sort == "object" and _has_slots(type(value))
+            ):
                 self._paths.append(path)
                 self._containers += value, _END
             elif sort in ("container", "value") and not (torch.is_tensor(value) and marks.role_of(value)):
                 self._others.append((path, value))
 
     def read(self) -> tuple[list[Any], list[Any]]:
-        return gc.get_referents(*self._containers), [_version(value) for _, value in self._others]
+        return _contents(self._containers), [_version(value) for _, value in self._others]
+
+    def leading_to(self, path: str) -> list[tuple[str, Any]]:
+        """Return the objects whose change would be reported by this path."""
+        members = (*zip(self._paths, self._containers[::2]), *self._others)
+        return [one for one in members if f"{path}.".startswith(f"{one[0]}.")]
 
     def changed_since(self, before: tuple[list[Any], list[Any]]) -> str:
         items, versions = self.read()
@@ -184,7 +214,8 @@ class _Group:
         container = self._containers[2 * at]
         pairs = list(container.items()) if isinstance(container, dict) else []
         keys = [key for key, item in pairs if item is items[first]]
-        return f"{self._paths[at]}.{keys[0]}" if len(keys) == 1 else self._paths[at]
+        named = len(keys) == 1 and type(keys[0]) in SCALARS
+        return f"{self._paths[at]}.{keys[0]}" if named else self._paths[at]
 
 
 class WatchReading(NamedTuple):
@@ -192,7 +223,6 @@ class WatchReading(NamedTuple):
 
     groups: list[tuple[_Group, Any]]
     attributes: list[dict[str, Any]]
-    attribute_values: list[Any]
 
 
 class StateWatch:
@@ -215,7 +245,7 @@ class StateWatch:
     def read(self, *, users_code: bool = True) -> WatchReading:
         """Without `users_code` only values are read: an array may share memory with the weights."""
         if not users_code:
-            return WatchReading([(self._values, self._values.read())], [], [])
+            return WatchReading([(self._values, self._values.read())], [])
         found = self.found
         roots = [
             (f"{path}.{key}", item)
@@ -225,21 +255,37 @@ class StateWatch:
         ]
         newer = _Group(find_state(roots, self._modules, found).values())
         groups = [(one, one.read()) for one in (self._group, newer)]
-        return WatchReading(
-            groups, list(map(dict.copy, self._attributes)), gc.get_referents(*self._attributes)
-        )
+        return WatchReading(groups, list(map(dict.copy, self._attributes)))
 
     def changed_since(self, before: WatchReading) -> str:
         """Return the path of an object that has changed, or "". The modules' attributes don't count."""
         return next(filter(None, (group.changed_since(reading) for group, reading in before.groups)), "")
 
+    def test_for(self, before: WatchReading, what: str | tuple[int, str]) -> Callable[[], bool]:
+        """Return a quick test whether one path, or one attribute of a module, has changed from now on."""
+        if isinstance(what, str):
+            members = (one for group, _ in before.groups for one in group.leading_to(what))
+            alone = [(group := _Group([one]), group.read()) for one in members]
+            return lambda: any(group.changed_since(reading) == what for group, reading in alone)
+        attributes, name = self._attributes[what[0]], what[1]
+        old = attributes.get(name, ABSENT)
+        return lambda: attributes.get(name, ABSENT) is not old
+
     def assigned_since(self, before: WatchReading) -> dict[tuple[int, str], Any]:
         """Return the modules' attributes that have changed, by position and name. `ABSENT` if deleted."""
         assigned: dict[tuple[int, str], Any] = {}
-        if not before.attributes or _identical(before.attribute_values, gc.get_referents(*self._attributes)):
-            return assigned
-        for at, (old, new) in enumerate(zip(before.attributes, self._attributes)):
-            if not _identical(old.values(), new.values()):
-                values = ((name, new.get(name, ABSENT)) for name in {**old, **new})
-                assigned.update({(at, name): one for name, one in values if old.get(name, ABSENT) is not one})
+        for at in _differing(before.attributes, self._attributes) if before.attributes else ():
+            old, new = before.attributes[at], self._attributes[at]
+            values = ((name, new.get(name, ABSENT)) for name in {**old, **new})
+            assigned.update({(at, name): one for name, one in values if old.get(name, ABSENT) is not one})
         return assigned
+
+
+def _differing(old: list[dict[str, Any]], new: list[dict[str, Any]]) -> list[int]:
+    """Return the positions of the dicts whose values are not the same objects. Mostly that is one pass."""
+    if (lengths := list(map(len, old))) != list(map(len, new)):
+        return [at for at, (a, b) in enumerate(zip(old, new)) if not _identical(a.values(), b.values())]
+    values = (itertools.chain.from_iterable(map(dict.values, one)) for one in (old, new))
+    ends = list(itertools.accumulate(lengths))
+    places = itertools.compress(itertools.count(), map(operator.is_not, *values))
+    return sorted({bisect.bisect(ends, place) for place in places})

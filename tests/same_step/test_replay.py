@@ -69,6 +69,10 @@ def slow(*values):
         ("optimizer swa-foreach", 5, 16),
         ("optimizer clamp", 5, 16),
         slow("forward compiled-loss", 5, 15),
+        # One survivor has passed the gate. The donor is still in it, and finishes the step for the rescue.
+        ("optimizer held scaler lerp", 5, 16),
+        slow("optimizer held hsdp", 5, 16),
+        slow("optimizer lightning_module.py held", 5, 16),
     ],
 )
 def test_losses_metrics_and_weights_equal_an_undisturbed_run(trial, case, first, last):
@@ -85,6 +89,20 @@ def test_a_death_at_a_random_moment(trial, seed):
     assert last >= 7
 
 
+def test_a_full_journal_drops_its_oldest_steps_and_they_are_computed(trial):
+    outcome = trial("forward small-journal")
+    first, last = skipped(outcome)
+    assert 8 < first < last == 15
+    assert first == max(outcome["journal_starts"])
+    assert 35_000 < outcome["journal_bytes"] < 55_000  # its limit is 50,000, and pickle adds a little
+
+
+def test_a_take_drops_the_steps_before_the_previous_take(trial):
+    outcome = trial("forward takes")  # after the steps 6, 9 and 13
+    assert outcome["journal_starts"] == [9, 9]
+    assert skipped(outcome) == (9, 15)
+
+
 def line_of(script, code):
     (number,) = (n for n, line in enumerate((HERE / script).read_text().splitlines(), 1) if code in line)
     return f"{script}:{number})"
@@ -96,14 +114,19 @@ CALL, STEP = "logits = model(batch)", "scaler.step(optimizer)"
 @pytest.mark.parametrize(
     ("habit", "reason", "code"),
     [
-        ("list", "forward changes __main__.seen", CALL),
-        ("global", "forward changes __main__.calls", CALL),
-        ("class-counter", "forward changes Classifier.instances_called", CALL),
-        ("tickets", "forward changes __main__.tickets", CALL),
-        ("new-dict", "forward changes Classifier.sums", CALL),
-        ("generator", "forward changes __main__.generator", CALL),
-        ("changes-batch", "forward changes __main__.batch.scale", CALL),
-        ("keeps-activation", "forward changes Classifier.last", CALL),
+        ("list", "forward changes __main__.seen", "seen.append("),
+        ("global", "forward changes __main__.calls", "calls += 1"),
+        ("class-counter", "forward changes Classifier.instances_called", "instances_called += 1"),
+        ("slots", "forward changes __main__.tally", "tally.count += 1"),
+        ("list-attribute", "forward changes __main__.history.count", "history.count += 1"),
+        ("tickets", "forward changes __main__.tickets", "next(tickets)"),
+        ("new-dict", "forward changes Classifier.sums", '["features"] += 1.0'),
+        ("generator", "forward changes __main__.generator", "generator=generator"),
+        ("changes-batch", "forward changes __main__.batch.scale", "batch.scale = 0.5"),
+        ("keeps-activation", "forward changes Classifier.last", "self.last = logits"),
+        ("new-optimizers", "makes new optimizers again and again", "]).step()"),
+        ("by-parameter", "backward changes __main__.sums", "sums[parameter].add_"),
+        ("step-hook", "the optimizer's step changes a model's buffers", STEP),
         ("renorm", "forward changes the weights", CALL),
         ("unpicklable", "the result of forward can't be journaled", CALL),
         ("late-gradient", "a gradient after the optimizer's step", "weight.grad.norm()"),
@@ -124,9 +147,13 @@ def test_the_plan_names_what_cannot_be_skipped(trial, habit, reason, code):
 
 @pytest.mark.parametrize(
     ("habit", "reason"),
-    [("fsdp", "Linear.weight is sharded over all ranks"), ("zero", "ZeroRedundancyOptimizer shards")],
+    [
+        ("fsdp", "Linear.weight is sharded over all ranks"),
+        ("zero", "ZeroRedundancyOptimizer shards"),
+        ("optimizer-counter", "AdamW.state['k'] belongs to no parameter"),
+    ],
 )
-def test_a_state_without_a_replica_is_told_in_the_first_step(trial, habit, reason):
+def test_a_state_that_cannot_be_rescued_is_told_in_the_first_step(trial, habit, reason):
     outcome = trial(f"forward {habit}")
     assert reason in outcome["rollback"]
     assert reason in outcome["first_ban"]
@@ -152,12 +179,12 @@ def test_a_replay_that_would_be_wrong_is_refused(trial, habit, reason):
 
 
 BLIND = {
-    "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:29",
+    "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:20",
     "error_feedback_compression": "DDP has a communication hook with a state",
     "free_adversarial_training": r"the gradient of a tensor that is no parameter.*training\.py:25",
-    "numpy_manifold_mixup": r"forward changes __main__\.rng.*mixup\.py:37",
+    "numpy_manifold_mixup": r"forward changes __main__\.rng.*mixup\.py:19",
     "numpy_weight_travel": r"the optimizer's step changes __main__\.view.*travel\.py:28",
-    "stateful_recurrence": r"forward changes StatefulForecaster\.hidden.*recurrence\.py:35",
+    "stateful_recurrence": r"forward changes StatefulForecaster\.hidden.*recurrence\.py:20",
 }
 """The reasons for a rollback. The other scripts are replayed."""
 

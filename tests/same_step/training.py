@@ -27,6 +27,18 @@ class Batch:
     scale: float = 1.0
 
 
+class Tally:
+    __slots__ = ("count",)
+
+
+class History(list):
+    count = 1000
+
+
+tally, history = Tally(), History()
+tally.count = 1000
+
+
 class Classifier(nn.Module):
     instances_called = 1000
 
@@ -51,6 +63,10 @@ class Classifier(nn.Module):
             calls += 1
         if has("class-counter"):
             Classifier.instances_called += 1
+        if has("slots"):
+            tally.count += 1
+        if has("list-attribute"):
+            history.count += 1
         if has("tickets"):
             next(tickets)
         if has("new-dict"):
@@ -135,6 +151,17 @@ elif has("sparse"):
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
 else:
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+if has("optimizer-counter"):
+    optimizer.state["k"] = torch.zeros(1)  # as MADGRAD has it
+if has("step-hook"):
+    optimizer.register_step_post_hook(lambda *_: module.layers[1].running_mean.mul_(0.5))
+if has("by-parameter"):
+    sums = {one: torch.zeros(2) for one in module.parameters()}
+
+    def add_up(parameter):
+        sums[parameter].add_(1)
+
+    module.layers[0].bias.register_post_accumulate_grad_hook(add_up)
 update = torch.compile(optimizer.step, backend="aot_eager") if has("compiled-step") else None
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9)
 scaler = torch.amp.GradScaler(device.type, growth_interval=4, enabled=has("scaler"))
@@ -176,7 +203,7 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
             total += module.layers[0].weight.grad.norm()
         optimizer.zero_grad(set_to_none=not has("accumulate"))
         with torch.no_grad():
-            for at, (average, weight) in enumerate(zip(averages, module.parameters(), strict=False)):
+            for at, (average, weight) in enumerate(zip(averages, module.parameters())):  # noqa: B905 - Python 3.9
                 if has("lerp"):
                     average.lerp_(weight, 0.1)
                 if has("mul-add"):
@@ -191,6 +218,8 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
                 module.layers[0].weight.add_(torch.randn(48, 24), alpha=1e-3)
         if has("swa") or has("swa-foreach"):
             averaged.update_parameters(module)
+        for _ in range(6 * has("new-optimizers")):
+            torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()
         if has("odd-tensors"):
             seen[:] = [torch.empty(3, device="meta") + 1, module.layers[0].weight.detach().to_sparse()]
         if has("save") and step == 9:

@@ -11,6 +11,7 @@ import contextlib
 import importlib
 import json
 import os
+import pickle
 import random
 import signal
 import sys
@@ -24,12 +25,14 @@ import torch
 import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from cw_snapshot.same_step import patches
+from cw_snapshot.same_step import journal, patches
+from cw_snapshot.same_step.control import RankControl
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
 
 HERE, SETTLE_SECONDS = Path(__file__).parent, 3
+SMALL_JOURNAL_BYTES, TAKES = 50_000, (6, 9, 13)
 MOMENTS = {
     "forward": "_call_impl",
     "backward": "_engine_run_backward",
@@ -65,7 +68,7 @@ class Trial:
         self.folder, self.habits, self.moment = Path(folder), habits, moment
         named = habits and habits[0].endswith(".py")
         self.script, self.words = (HERE / habits[0], habits[1:]) if named else (HERE / "training.py", habits)
-        self.world = 4 if "hsdp" in habits else 2
+        self.world = 4 if "hsdp" in habits else 3 if "held" in habits else 2
         self.victim, self.settle = 1, SETTLE_SECONDS
         if moment not in MOMENTS:
             dice = random.Random(int(moment))  # noqa: S311
@@ -88,7 +91,7 @@ class Trial:
                 value.flush()
 
     def start(self, name, body):
-        (out := self.folder / name).mkdir(parents=True)
+        (out := self.folder / name).mkdir(parents=True, exist_ok=True)
         return [os.fork() or self.be_rank(rank, out, body) for rank in range(self.world)]
 
     def be_rank(self, rank, out, body):
@@ -140,8 +143,22 @@ class Trial:
 
         hook.log.next_step = count_from_there
 
+    def take_at_times(self, hook):
+        control, next_step = RankControl(hook), hook.log.next_step
+
+        def then_take():
+            next_step()
+            if hook.log.step - 1 in TAKES:
+                control.on_take([])
+
+        hook.log.next_step = then_take
+
     def die_or_survive(self, rank, out):
         hook, stuck = patches.install(), threading.Event()
+        if "small-journal" in self.habits:
+            journal.MOST_BYTES = SMALL_JOURNAL_BYTES
+        if "takes" in self.habits:
+            self.take_at_times(hook)
         if rank == self.victim:
             self.doom(hook)
             return self.train(out)
@@ -150,10 +167,19 @@ class Trial:
             if not (out / "dead").exists():
                 time.sleep(0.05)
             if not (out / "dead").exists():
-                traceback.print_exception(error)
+                traceback.print_exception(type(error), error, error.__traceback__)
             stuck.set()
             time.sleep(self.rank_seconds)
 
+        def never_return(gate, step, *rest):
+            voted = pass_through(gate, step, *rest)
+            if step == self.step:
+                stuck.set()
+                time.sleep(self.rank_seconds)
+            return voted
+
+        if "held" in self.habits and rank == self.world - 1:  # the replay reads the last donor's file
+            pass_through, journal.StepGate.pass_through = journal.StepGate.pass_through, never_return
         patches.await_if_peer_lost = wait
         threading.Thread(target=self.be_rescued, args=(hook, rank, out, stuck), daemon=True).start()
         try:
@@ -203,9 +229,9 @@ class Trial:
         assert statuses == [0] * self.world, f"the {name} run has failed: {statuses}"
         return self.read(name, "losses")
 
-    def die_and_plan(self):
-        """Return the reason for a rollback, or ""."""
-        death, pids = self.folder / "death", self.start("death", self.die_or_survive)
+    def rescue_and_plan(self, pids):
+        """Await the death of one of these ranks. Return the reason for a rollback, or ""."""
+        death = self.folder / "death"
         status = self.finish([pids.pop(self.victim)])
         self.plan = None
         try:
@@ -215,6 +241,9 @@ class Trial:
             self.journals = {one["mirrored"]["rank"]: f"copy.{one['own']['rank']}" for one in reports}
             self.journals |= {one["own"]["rank"]: f"own.{one['own']['rank']}" for one in reports}
             self.plan = make_plan(reports)
+            if "held" in self.habits:
+                assert (reports[0]["step"], reports[-1]["step"]) == (self.step, self.step - 1)
+                assert self.plan["donors"][-1] == self.world - 1
         except RollbackNeededError as reason:
             return str(reason)
         finally:
@@ -227,9 +256,12 @@ class Trial:
         if self.habits not in undisturbed:
             undisturbed[self.habits] = self.run_whole("plain", lambda: None)
         outcome = {"undisturbed": undisturbed[self.habits]}
-        if reason := self.die_and_plan():
+        if reason := self.rescue_and_plan(self.start("death", self.die_or_survive)):
             outcome["rollback"] = reason
         else:
+            files = [self.folder / "death" / name for name in self.journals.values()]
+            outcome["journal_bytes"] = max(file.stat().st_size for file in files)
+            outcome["journal_starts"] = [min(pickle.loads(file.read_bytes())) for file in files]  # noqa: S301
             if "flipped-bit" in self.habits:
                 data = bytearray((file := self.folder / "death/state.0").read_bytes())
                 data[len(data) // 2] ^= 1
