@@ -47,7 +47,7 @@ model = LitClassifier()
 lightning.Trainer(
     accelerator="cpu",
     devices=1,
-    num_nodes=2,
+    num_nodes=torch.distributed.get_world_size(),
     strategy="ddp",
     max_steps=24,
     gradient_clip_val=1.0,
