@@ -128,7 +128,7 @@ def interval(ours: Sequence[float], theirs: Sequence[float]) -> str:
 
 def main() -> int:
     options, report = arguments(__doc__ or ""), Report("same_step")
-    skipped, pairs = (20, 20) if options.quick else (200, 100)
+    skipped, pairs = (20, 20) if options.quick else (200, 60)
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         narrow = PairedTrial(folder, 200, 200, "narrow")

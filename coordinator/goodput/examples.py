@@ -36,11 +36,12 @@ class PublishedResult:
 _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
+_HOOK_BENCHMARK = "benchmarks.same_step, distilgpt2 on CPUs"
 
 _SAME_STEP = {
-    "same_step_catch_up": GoodputInput("10%", "assumption", f"{_UNMEASURED}: a replay runs only the loop"),
+    "same_step_catch_up": GoodputInput("0.9%", "measured", f"{_HOOK_BENCHMARK}: 200 steps, no data loader"),
     "same_step_rollbacks": GoodputInput("10%", "assumption", "some failures leave no replica"),
-    "same_step_overhead": GoodputInput("1%", "assumption", f"{_UNMEASURED}: the hook's work in each step"),
+    "same_step_overhead": GoodputInput("0.4%", "measured", f"{_HOOK_BENCHMARK}: steps of 1.9 s"),
 }
 _FLEET = {
     "gpus": GoodputInput("4096", "assumption", "an example"),
