@@ -159,12 +159,12 @@ def _version(value: Any) -> Any:
     return str(value.bit_generator.state if hasattr(value, "bit_generator") else value)
 
 
-class _Probe:
+class _WithAttribute:
     def __init__(self) -> None:
         self.value = _END
 
 
-_HIDES_ATTRIBUTES = not gc.get_referents(vars(_probe := _Probe()))
+_HIDES_ATTRIBUTES = not gc.get_referents(vars(_probe := _WithAttribute()))
 """Early releases of Python 3.13 report no contents of an object's `__dict__`, but do of a copy."""
 
 
