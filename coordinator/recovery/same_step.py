@@ -137,7 +137,12 @@ class SameStepRecovery:
         self._ports = {node: one["port"] for node, one in offers.items()}
         # Most launchers number the ranks in the order of the trees. `hand_over` gets what is lacking.
         share = len(kept["plan"]["groups"]) // len(nodes)
-        likely = {node: range(tree * share, (tree + 1) * share) for tree, node in enumerate(nodes)}
+        ranks = [range(tree * share, (tree + 1) * share) for tree in range(len(nodes))]
+        # With the journals of its neighbour too, so that the rescue outlives another death.
+        likely = {
+            node: self._sources(node, ranks[tree]) | self._sources(node, ranks[tree - 1], tensors=False)
+            for tree, node in enumerate(nodes)
+        }
 
         def copy() -> None:
             try:
@@ -152,13 +157,14 @@ class SameStepRecovery:
         for name in files:
             self._holders[name].append(node)
 
-    def _sources(self, node: str, ranks: Iterable[int]) -> dict[str, str]:
+    def _sources(self, node: str, ranks: Iterable[int], *, tensors: bool = True) -> dict[str, str]:
         """Return the files that some ranks need, each with the node from which `node` gets it."""
         assert self._kept is not None
         found = {}
         for rank in ranks:
             journal = f"journal-{rank}" if f"journal-{rank}" in self._holders else f"mirror-{rank}"
-            for name in (journal, *(f"tensors-{group}" for group in needed_groups(self._kept["plan"], rank))):
+            groups = needed_groups(self._kept["plan"], rank) if tensors else ()
+            for name in (journal, *(f"tensors-{group}" for group in groups)):
                 if not (holders := self._holders.get(name)):
                     what = "journal" if name == journal else "state"
                     raise RollbackNeededError(
@@ -167,7 +173,8 @@ class SameStepRecovery:
                 found[name] = holders[hash(node) % len(holders)]  # so that spares use different donors
         return found
 
-    def _fetch(self, ranks: Mapping[str, Iterable[int]]) -> None:
+    def _fetch(self, sources: Mapping[str, Mapping[str, str]]) -> None:
+        """Have each node get its files, as :meth:`_sources` names them."""
         assert self._kept is not None
         hosts = {node: self._cluster.address(node).rpartition(":")[0].strip("[]") for node in self._ports}
         questions = {
@@ -176,9 +183,9 @@ class SameStepRecovery:
                 number=self._kept["number"],
                 key=self._key,
                 kept=self._kept,
-                sources={name: (hosts[at], self._ports[at]) for name, at in self._sources(node, own).items()},
+                sources={name: (hosts[at], self._ports[at]) for name, at in own.items()},
             )
-            for node, own in ranks.items()
+            for node, own in sources.items()
         }
         answers_of(self._ask(asked.FETCH, questions, _COPYING))
 
@@ -205,9 +212,16 @@ class SameStepRecovery:
             states = answers_of(hook_states(job, self._cluster))
             if sum(len(one["ranks"]) for one in states.values()) < len(kept["plan"]["groups"]):
                 raise RollbackNeededError("the snapshot was taken before the job's first step")
-            self._fetch({job.nodes[tree]: state["ranks"] for tree, state in states.items()})
-            orders = {n: asked.ReplayQuestion(job=job.id, tree=t, kept=kept) for t, n in enumerate(job.nodes)}
-            answers_of(self._ask(asked.REPLAY, orders, _QUICK))
+            ranks = defaultdict[str, list[int]](list)  # a node may have several containers of the job
+            for tree, state in states.items():
+                ranks[job.nodes[tree]] += state["ranks"]
+            self._fetch({node: self._sources(node, own) for node, own in ranks.items()})
+            with self._cluster.connect(list(ranks)) as clients:
+                orders = {
+                    tree: (clients[node], asked.ReplayQuestion(job=job.id, tree=tree, kept=kept))
+                    for tree, node in enumerate(job.nodes)
+                }
+                answers_of(ask_each(asked.REPLAY, orders, _QUICK))
         except (RollbackNeededError, CwError) as error:
             self._give_up(error)
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import pytest
 
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from tests.containers.image import with_torch
 from tests.containers.lost_nodes import Ranks
 from tests.containers.runtimes import Box
@@ -80,6 +82,19 @@ def test_an_ordinary_users_job_loses_no_step(job, undisturbed_training):  # noqa
     assert not job.rescued("*")
     assert job.finish() == undisturbed_training
     assert [first.wait(), spare.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_a_spare_on_the_survivors_node(job, undisturbed_training):  # noqa: F811
+    first, second = job.protected()
+    spare = job.rank(2, "n1")
+    spare.await_log("waiting as a spare")
+    job.power_off("n2", second)
+    first.await_log("skips to step")
+    outcome = partial(replay_outcome, job.on_node("n1")[1], "train")
+    eventually("it is proven", outcome, 100)
+    assert outcome()["steps_lost"] == 0
+    assert job.finish() == undisturbed_training
 
 
 @pytest.mark.slow

@@ -94,7 +94,9 @@ def test_the_donor_dies_after_the_rescue(engine, make_lab, undisturbed_training,
     """Its tensors and journals outlive it only on the spare."""
     cluster = protected(engine, make_lab(nodes=4, nics=1))
     cluster.lab.kill("n2")
-    recover_until(cluster, lambda: len(rescued(cluster, "tensors-*")) == 2)
+    recover_until(
+        cluster, lambda: len(rescued(cluster, "*-[01]")) == 6
+    )  # two journals and the tensors, twice
     for path in () if copied else rescued(cluster, "tensors-*"):
         path.unlink()
     cluster.lab.kill("n1")
