@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from .plan import JournalSummary, neighbours
+from .plan import JournalSummary, neighbours, nodes_of
 
 MOST_BYTES = 256 << 20
 _REPORTED_STEPS = 2
@@ -78,9 +78,9 @@ class StepGate:
     def __init__(self) -> None:
         rank, self.world = dist.get_rank(), dist.get_world_size()
         self._group = dist.new_group(backend="gloo")
-        nodes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(self.world)]
-        dist.all_gather(nodes, torch.tensor([_node_number()], device="cpu"), self._group)
-        self._next, self._previous = neighbours([int(one) for one in nodes], rank)
+        places = [torch.zeros(2, dtype=torch.int64, device="cpu") for _ in range(self.world)]
+        dist.all_gather(places, torch.tensor(_place(), device="cpu"), self._group)
+        self._next, self._previous = neighbours(nodes_of([one.tolist() for one in places]), rank)
         self.own, self.mirrored = StepJournal(rank), StepJournal(self._previous)
         self._received, self._votes = bytearray(_FIRST_MESSAGE_BYTES), array("q", [0, 0])
         self._inbox = _as_tensor(self._received)
@@ -136,7 +136,7 @@ def _as_tensor(memory: Any) -> torch.Tensor:
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 
-def _node_number() -> int:
-    """Return a number that the ranks of one node share. Network namespaces count as nodes."""
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-    return zlib.crc32(f"{boot}{Path('/proc/self/ns/net').stat().st_ino}".encode())
+def _place() -> tuple[int, int]:
+    """Return a number for this rank's machine, and one for its network namespace."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    return zlib.crc32(boot), Path("/proc/self/ns/net").stat().st_ino

@@ -108,6 +108,15 @@ def needed_groups(plan: ReplayPlan, rank: int) -> list[int]:
     return sorted(set(plan["sources"].get(str(group), [group])))
 
 
+def nodes_of(places: Sequence[Sequence[int]]) -> list[int]:
+    """Return the node of each rank, given its machine and network namespace.
+
+    The containers of a machine die with it. Namespaces count only if the whole job is on one machine.
+    """
+    several_machines = len({machine for machine, _ in places}) > 1
+    return [machine if several_machines else namespace for machine, namespace in places]
+
+
 def neighbours(nodes: Sequence[int], rank: int) -> tuple[int, int]:
     """Return the rank that mirrors `rank`, and the one that `rank` mirrors, given the node of each rank.
 

@@ -66,6 +66,11 @@ class RankRescue:
             self._finished = 1
         if not self.stopped or hook.log.step - 1 + self._finished != step or hook.log.unusable:
             raise ValueError(hook.log.unusable or f"it does not have the state after step {step}")
+        size = hook.state.tensor_bytes()
+        try:
+            os.posix_fallocate(file.fileno(), 0, max(size, 1))  # fail now, not after minutes of writing
+        except OSError as error:
+            raise ValueError(f"the state folder can't take {size >> 20} MiB: {error.strerror}") from None
         offsets = json.dumps(hook.state.save(file)).encode()
         file.write(offsets + len(offsets).to_bytes(8, "little"))
 
@@ -74,7 +79,8 @@ def read_offsets(file: IO[bytes]) -> list[int]:
     """Return where each parameter is in a file of `write_tensors`."""
     end = file.seek(-8, os.SEEK_END)
     length = int.from_bytes(file.read(), "little")
-    if length > end:
-        raise ValueError("their file is damaged")
-    file.seek(end - length)
-    return list(json.loads(file.read(length)))
+    try:
+        file.seek(end - length)
+        return list(json.loads(file.read(length)))
+    except (ValueError, OSError, OverflowError):
+        raise ValueError("their file is damaged") from None

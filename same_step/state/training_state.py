@@ -162,6 +162,11 @@ class TrainingState:
                     self._large_buffers[at] = None
         return list(map(bytes, devices.gather([one.reshape(-1) for one in buffers])))
 
+    def tensor_bytes(self) -> int:
+        """Return how many bytes `save` writes at least."""
+        tensors = (one for entry in self._entries() for one in entry.values() if torch.is_tensor(one))
+        return sum(marks.local(one).nbytes for one in tensors)
+
     def save(self, file: IO[bytes]) -> list[int]:
         """Write each parameter with its optimizer state, and return the offset of each."""
         offsets = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import subprocess
 
 import pytest
@@ -86,6 +87,18 @@ def test_a_damaged_rescue_is_not_used(engine, make_lab, undisturbed_training):
     assert "can't be installed" not in str(report["notes"])
     assert report["redone_seconds"] > STEPS * 0.1, "counted from the death, not from the replay"
     assert cluster.finish() == undisturbed_training
+
+
+@pytest.mark.slow
+def test_without_room_for_the_rescue_it_is_a_rollback(engine, make_lab):
+    cluster = protected(engine, make_lab(nodes=3, nics=1), (*TRAINING, "--width", "1024"))
+    for pid, name in cluster.jobs().items():
+        if name == "python":
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
+    cluster.lab.kill("n2")
+    assert "the state folder can't take" in recover(cluster)["same_step"]["reason"]
+    assert not rescued(cluster, "*")
+    cluster.wait_steps(5)
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups, neighbours
+from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups, neighbours, nodes_of
 
 
 def report(rank, mirrored, world, *, step=20, at_gate=False, stops=(), unusable="", shards=lambda rank: [0]):
@@ -61,3 +61,9 @@ def test_every_journal_is_mirrored_on_another_node_however_ranks_are_placed(seed
         mirror, _ = neighbours(nodes, rank)
         assert nodes[mirror] != node
         assert neighbours(nodes, mirror)[1] == rank
+
+
+def test_a_journal_is_not_mirrored_in_another_pod_of_the_same_machine():
+    pods = [(machine, pod) for machine in (7, 8) for pod in range(4)]
+    assert all(pods[neighbours(nodes_of(pods), rank)[0]][0] != pods[rank][0] for rank in range(8))
+    assert nodes_of([(7, 1), (7, 1), (7, 2)]) == [1, 1, 2]

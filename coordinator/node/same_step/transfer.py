@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +30,7 @@ def offer(folder: RescueFolder, key: bytes) -> int:
         with link:
             if (name := bytes(connection.receive()[1]).decode()) in folder.names():
                 with (folder.path / name).open("rb") as file:
+                    connection.send(0, str(os.fstat(file.fileno()).st_size).encode())
                     while data := file.read(_FRAME_BYTES):
                         connection.send(0, data)
                 connection.send(0, b"")
@@ -57,6 +59,8 @@ def fetch(folder: RescueFolder, key: bytes, sources: dict[str, tuple[str, int]])
         ):
             connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE, dialled=True)
             connection.send(0, name.encode())
+            if size := int(bytes(connection.receive()[1])):
+                os.posix_fallocate(file.fileno(), 0, size)  # fail now, not after minutes of copying
             while data := connection.receive()[1]:
                 file.write(data)
 
