@@ -28,7 +28,6 @@ _UCRED = struct.Struct("iII")
 def start() -> None:
     """Patch torch and listen. If the hook does not fit this torch, the job runs without it, and says why."""
     try:
-        from . import replay, rescue  # noqa: F401 - now, since an upgrade may replace their files
         from .patches import install
 
         control = RankControl(install())

@@ -14,7 +14,7 @@ from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
 from .state.census import first_difference, take_census
-from .state.changing_line import LineSearch
+from .state.changing_line import ChangingLineTracer
 from .state.training_state import TrainingState
 from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
@@ -84,7 +84,7 @@ class RegionRunner:
             self._sought.setdefault(kind, (why, what))
         self._log.cannot_skip(why, self._lines.get(why, ""))
 
-    def _traced(self, call: Callable[[], Any], why: str, search: LineSearch) -> Any:
+    def _traced(self, call: Callable[[], Any], why: str, search: ChangingLineTracer) -> Any:
         result = search.run(call)
         self._lines[why] = search.line
         return result
@@ -122,7 +122,7 @@ class RegionRunner:
             before = self.watch.read(users_code=users_code)
             if kind in self._sought and self.may_trace:
                 why, what = self._sought.pop(kind)
-                search = LineSearch(self.watch.test_for(before, what))
+                search = ChangingLineTracer(self.watch.test_for(before, what))
                 call = functools.partial(self._traced, call, why, search)
             self.repeated_calls, self._running = [], (key, before)
         try:

@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
     RescueAnswer,
-    StoredPlan,
+    StoredReplayPlan,
     wants_same_step,
 )
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -70,7 +70,7 @@ class SameStepRecovery:
         self.report = SameStepReport()
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
-        self._kept: StoredPlan | None = None
+        self._kept: StoredReplayPlan | None = None
         self._holders: dict[str, list[str]] = defaultdict(list)
         """The nodes that have each file of the rescue."""
         self._ports: dict[str, int] = {}
@@ -262,7 +262,7 @@ class SameStepRecovery:
                 return
         self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
 
-    def _note_outcome(self, kept: StoredPlan, states: Sequence[HookAnswer]) -> None:
+    def _note_outcome(self, kept: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
         plan, report, first = kept["plan"], self.report, max(one["first_skipped"] for one in states)
         report.step, report.steps_lost = plan["target"], max(0, kept["newest_step"] - plan["target"])
         report.skipped_steps = plan["target"] - first + 1 if first else 0
@@ -279,14 +279,16 @@ class SameStepRecovery:
 
 def _choose(
     answers: Mapping[str, RescueAnswer | CwError], survivors: Collection[str], number: int, snapshot: str
-) -> StoredPlan:
+) -> StoredReplayPlan:
     """Return the plan that reaches furthest: a new one, or that of a recovery which did not finish."""
     told = [one for one in answers.values() if not isinstance(one, CwError)]
     earlier = [one for answer in told for one in answer["kept"] if one["snapshot"] == snapshot]
     if refusal := next((one["refusal"] for one in earlier if one["refusal"]), ""):
         raise RollbackNeededError(refusal)
     plans = [
-        StoredPlan(number=one["number"], snapshot=snapshot, plan=one["plan"], newest_step=one["newest_step"])
+        StoredReplayPlan(
+            number=one["number"], snapshot=snapshot, plan=one["plan"], newest_step=one["newest_step"]
+        )
         for one in earlier
     ]
     problems = [why for answer in told for why in answer["problems"]]
@@ -296,7 +298,7 @@ def _choose(
             raise RollbackNeededError("no rank was left to rescue")
         newest = max(int(one["step"]) for one in reports)
         plans.append(
-            StoredPlan(number=number, snapshot=snapshot, plan=make_plan(reports), newest_step=newest)
+            StoredReplayPlan(number=number, snapshot=snapshot, plan=make_plan(reports), newest_step=newest)
         )
     except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
         if not plans:

@@ -16,7 +16,7 @@ def users_line(frame: FrameType | None) -> str:
     return f" ({frame.f_code.co_filename}:{frame.f_lineno})" if frame else ""
 
 
-class LineSearch:
+class ChangingLineTracer:
     """Asks `has_changed` after each line of the user's code that the calling thread runs."""
 
     def __init__(self, has_changed: Callable[[], bool]) -> None:

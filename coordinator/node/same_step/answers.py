@@ -175,7 +175,7 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     return {}
 
 
-def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.OutcomeAnswer:
+def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.ReplayOutcomeAnswer:
     return {"report": replay_outcome(settings.state_dir, question["job"])}
 
 

@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import IO, Any
 
-from cw_snapshot.coordinator.protocol.messages.same_step import StoredPlan
+from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
 from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
@@ -48,13 +48,13 @@ class RescueFolder:
     def names(self) -> list[str]:
         return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name))
 
-    def keep_plan(self, kept: StoredPlan) -> None:
+    def keep_plan(self, kept: StoredReplayPlan) -> None:
         with self.writing("plan.json") as file:
             file.write(json.dumps(kept).encode())
 
-    def plan(self) -> StoredPlan | None:
+    def plan(self) -> StoredReplayPlan | None:
         with suppress(OSError, ValueError):
-            kept: StoredPlan = json.loads((self.path / "plan.json").read_bytes())
+            kept: StoredReplayPlan = json.loads((self.path / "plan.json").read_bytes())
             return kept
         return None
 

@@ -51,7 +51,7 @@ class RescueQuestion(JobQuestion):
     """The trees that run here."""
 
 
-class StoredPlan(TypedDict):
+class StoredReplayPlan(TypedDict):
     number: int
     snapshot: str
     """The newest snapshot when it was made. After a later one, it is outdated."""
@@ -60,7 +60,7 @@ class StoredPlan(TypedDict):
     """The last step that any survivor had finished."""
 
 
-class StoredRescue(StoredPlan):
+class StoredRescue(StoredReplayPlan):
     files: list[str]
     refusal: str
 
@@ -73,7 +73,7 @@ class RescueAnswer(TypedDict):
 
 
 class SaveQuestion(JobQuestion):
-    kept: StoredPlan
+    kept: StoredReplayPlan
     trees: list[int]
 
 
@@ -92,16 +92,16 @@ class OfferAnswer(TypedDict):
 
 
 class FetchQuestion(OfferQuestion):
-    kept: StoredPlan
+    kept: StoredReplayPlan
     sources: dict[str, tuple[str, int]]
     """The host and port that offer each file."""
 
 
 class ReplayQuestion(TreeQuestion):
-    kept: StoredPlan
+    kept: StoredReplayPlan
 
 
-class OutcomeAnswer(TypedDict):
+class ReplayOutcomeAnswer(TypedDict):
     report: dict[str, Any] | None
     """That of the last replay which a standby of this node has led; None while it is under way."""
 
@@ -112,5 +112,5 @@ SAVE = Topic[SaveQuestion, FilesAnswer]("same-step-save")
 OFFER = Topic[OfferQuestion, OfferAnswer]("same-step-offer")
 FETCH = Topic[FetchQuestion, NoAnswer]("same-step-fetch")
 REPLAY = Topic[ReplayQuestion, NoAnswer]("same-step-replay")
-OUTCOME = Topic[JobQuestion, OutcomeAnswer]("same-step-outcome")
+OUTCOME = Topic[JobQuestion, ReplayOutcomeAnswer]("same-step-outcome")
 DROP = Topic[JobQuestion, NoAnswer]("same-step-drop")
