@@ -278,7 +278,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
     again = len(before.keys() & after.keys())
     print(
         f"\n{len(after)} losses after the restore, steps {steps[0]} to {steps[-1]}; "
-        f"{again} of them computed twice, once on each side of the kill"
+        f"{again} of them computed twice, before both nodes were destroyed and after"
     )
     print(f"parameters at the end: {final[0][:16]} and {reference_final[0][:16]}")
     print(f"paused {taken['pause_seconds'] * 1e3:.0f} ms; the demo took {time.monotonic() - begin:.0f} s")
