@@ -129,7 +129,8 @@ def test_the_other_jobs_are_healed(field: str, value: Any) -> None:
     with tempfile.TemporaryDirectory() as folder:
         for job in ("odd", "then"):
             ClusterJobStore(Path(folder)).save(ClusterJob(job, 0, ["n1"], [], now_text()))
-        spoil(next(path for path in Path(folder).rglob("*.json") if "odd" in str(path)), [field], value)
+        (record,) = (one for one in Path(folder).rglob("*.json") if "odd" in str(one.relative_to(folder)))
+        spoil(record, [field], value)
         found = healable_jobs(Settings(Path(folder)), {})
         assert "then" in [job.id for job in found]
         assert all(isinstance(label, str) for job in found for label in job.labels.values())
