@@ -406,6 +406,17 @@ class NameTakenError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class WrongKindError(CwError):
+    """{entry} is {found}, not {wanted}.
+
+    Fix: use another name: snapshots, checkpoints and weights never share one. `cw-snapshot list` shows the
+    kind of each entry.
+    """
+
+    code = "wrong-kind"
+    exit_code = ExitCode.REFUSED
+
+
 class SnapshotPinnedError(CwError):
     """{count} of these snapshots are pinned; nothing was deleted.
 

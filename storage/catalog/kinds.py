@@ -1,0 +1,45 @@
+"""The kinds of entries in a repository: snapshots of jobs, application checkpoints, and versions of weights.
+
+Each entry is a commit. Its summary names the kind, except for a snapshot's.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from cw_snapshot.storage.errors import WrongKindError
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.format.commit import Commit
+
+
+class EntryKind(StrEnum):
+    """What a commit holds. The values are stored in summaries and shown in JSON."""
+
+    SNAPSHOT = "snapshot"
+    CHECKPOINT = "checkpoint"
+    WEIGHTS = "weights"
+
+    @property
+    def phrase(self) -> str:
+        """One entry of this kind, in a sentence."""
+        return "a version of weights" if self is EntryKind.WEIGHTS else f"a {self}"
+
+
+def kind_of(commit: Commit) -> EntryKind:
+    """Return the kind of an entry. One of a newer release counts as a snapshot: it can be listed and deleted,
+    and whatever opens its manifests reports the newer format.
+    """
+    named = commit.summary.get("kind")
+    return next((kind for kind in EntryKind if kind == named), EntryKind.SNAPSHOT)
+
+
+def require_kind(commit: Commit, *kinds: EntryKind) -> None:
+    """Raise :class:`WrongKindError` unless the entry is of one of `kinds`."""
+    if (found := kind_of(commit)) not in kinds:
+        raise WrongKindError(
+            entry=f"{commit.job}/{commit.snapshot}",
+            found=found.phrase,
+            wanted=" or ".join(kind.phrase for kind in kinds),
+        )
