@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -266,8 +267,9 @@ def test_watched_files_that_are_gone_or_replaced(engine: Engine) -> None:
 def test_script_goes_on_and_comes_back_where_its_terminal_is_taken(engine: Engine) -> None:
     """`script` stops itself when it learns that its child has stopped."""
     code = "import os, time\nwhile True: os.write(1, os.ttyname(1).encode() + b'\\n'); time.sleep(0.02)"
-    engine.job("job", ["script", "-qc", f"{sys.executable} -c '{code}'", "/dev/null"])
+    engine.job("job", ["script", "-qc", shlex.join([sys.executable, "-c", code]), "/dev/null"])
     name = engine.wait_lines("job", 3)[1].strip()
+    assert name.startswith("/dev/pts/"), engine.log("job")  # `script` exits with 0 if its command fails
     engine.take("job")
     engine.wait_lines("job", 10)
     engine.take("job", "--stop")
