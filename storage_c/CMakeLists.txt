@@ -5,7 +5,8 @@ if(NOT ZSTD_HEADER OR NOT ZSTD_LIBRARY)
 endif()
 
 # Loaded by storage/format/native.py.
-add_library(cwstorage SHARED chunk_id.c cipher.c cut.c decode.c deliver.c encode.c gather.c id_set.c planes.c tls_records.c)
+add_library(cwstorage SHARED chunk_id.c cipher.c cut.c decode.c deliver.c encode.c gather.c id_set.c planes.c tls_records.c
+  word_patch.c)
 include(blake3.cmake)
 target_link_libraries(cwstorage PRIVATE ${ZSTD_LIBRARY})
 target_include_directories(cwstorage PRIVATE ${ZSTD_HEADER})
@@ -16,5 +17,5 @@ if(CW_SHIP_ZSTD)
   set_target_properties(cwstorage PROPERTIES INSTALL_RPATH "$ORIGIN/zstd")
 endif()
 # Without it their loops are not unrolled or vectorized.
-set_source_files_properties(cut.c encode.c planes.c PROPERTIES COMPILE_OPTIONS -O3)
+set_source_files_properties(cut.c encode.c planes.c word_patch.c PROPERTIES COMPILE_OPTIONS -O3)
 install(TARGETS cwstorage LIBRARY DESTINATION cw_snapshot/native)

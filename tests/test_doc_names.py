@@ -13,7 +13,7 @@ import pytest
 PROJECT = Path(__file__).parents[1]
 FOLDERS = (
     *("benchmarks", "cli", "coordinator", "deploy", "docs", "errors", "examples"),
-    *("lab", "same_step", "scripts", "snapshot", "storage", "tests"),
+    *("lab", "same_step", "scripts", "snapshot", "storage", "tensors", "tests"),
     *(folder.name for folder in PROJECT.glob("*_c")),
 )
 FOREIGN = {"train.py", "cuda.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"}

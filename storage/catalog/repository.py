@@ -216,14 +216,17 @@ class Repository:
             before = self.history(job)[-MAX_PREDECESSORS:]
         return tuple(ref.snapshot for ref in before)
 
-    def add_commit(self, commit: Commit) -> bool:
+    def add_commit(self, commit: Commit, *, probe: bool = True) -> bool:
         """Create the commit object of a snapshot that already has an id, such as one copied from another
         repository. Return False, and change nothing, if this repository already has a snapshot of that job
         and id.
 
         Call it last, when all of the snapshot's data is stored.
+
+        :param probe: False not to test again whether the store honours conditional writes, which takes three
+            requests. For a commit whose id is new and random.
         """
-        return self._create(commit.ref.name, encode_commit(commit, self.cipher))
+        return self._create(commit.ref.name, encode_commit(commit, self.cipher), probe)
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
         """List all snapshots, or those of one job, sorted by job and id."""
@@ -359,10 +362,9 @@ class Repository:
         bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
         return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
 
-    def _create(self, name: str, data: Bytes) -> bool:
-        if self.config.conditional_writes and _supports_conditional_writes(
-            self.backend
-        ):  # it may have changed
+    def _create(self, name: str, data: Bytes, probe: bool) -> bool:
+        # The store may have changed since the repository was created.
+        if self.config.conditional_writes and (not probe or _supports_conditional_writes(self.backend)):
             return self.backend.put_if_absent(name, data)
         # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
         if self.backend.head(name) is not None:

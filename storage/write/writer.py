@@ -67,6 +67,7 @@ class TreeWriter:
         progress: Callable[[WriteStats], None] | None = None,
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
+        probe: bool = True,
     ) -> None:
         """Check that the store is writable, and start the threads that compress and upload.
 
@@ -77,12 +78,14 @@ class TreeWriter:
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
             ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
+        :param probe: False to save the requests of that check, where no job is paused for a write that fails.
         :raises MemoryBudgetError: `memory` is too small.
         :raises StoreError: the store can't be written to.
         """
         self._monitor = monitor = PipelineMonitor()
         self._backend = repository.backend.with_cancellation(monitor.failed)
-        self._backend.check_writable()
+        if probe:
+            self._backend.check_writable()
         self._repository, self._begun = repository, trash.boot_clock()
         sizes = sizes or WriterSizes()
         self._known = broker if isinstance(broker, KnownChunks) else None

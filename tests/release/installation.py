@@ -23,7 +23,7 @@ from tests.prefork import forked
 TODAY = Path(sys.executable)
 _ROOT = Path(__file__).parents[2]
 _SITE = Path(sysconfig.get_path("platlib"))
-_PARTS = ("cli", "coordinator", "errors", "lab", "same_step", "snapshot", "storage")
+_PARTS = ("cli", "coordinator", "errors", "lab", "same_step", "snapshot", "storage", "tensors")
 
 
 def output_of(*words: str | Path, exits: int | None = 0, **options: Any) -> str:

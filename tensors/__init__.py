@@ -1,0 +1,5 @@
+"""Tensors in a repository: application checkpoints, and versions of weights.
+
+This runs inside a user's training process, so it needs no root. It knows tensors as bytes with a dtype and a
+shape; `cw_snapshot.torch` adds what needs torch.
+"""

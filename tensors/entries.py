@@ -1,0 +1,75 @@
+"""Reading tensors from the manifests of all ranks, however they were divided among those."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from cw_snapshot.tensors.errors import TensorMismatchError
+from cw_snapshot.tensors.host_memory import require_memory
+from cw_snapshot.tensors.layout import ByteArray, Piece, whole_tensors
+from cw_snapshot.tensors.streams import RankReader, Span, parsing
+
+
+class Entry:
+    """The manifests that the ranks stored for one checkpoint, keyframe or patch."""
+
+    def __init__(self, repository: Repository, commit: Commit, nodes: Sequence[NodeManifest]) -> None:
+        self.name = f"{commit.job}/{commit.snapshot}"
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            self.ranks = list(pool.map(lambda node: RankReader(repository, node.ref, self.name), nodes))
+        self.metadata = [rank.metadata for rank in self.ranks]
+        """The JSON that each rank gave with its pieces."""
+        self.pieces = [piece for rank in self.ranks for piece in rank.places]
+        with parsing(self.name):
+            self.tensors = whole_tensors(self.pieces)
+            """Each tensor as a whole, by name."""
+
+    def read(self, wanted: Mapping[Piece, ByteArray]) -> None:
+        """Fill each array with its piece, which may be any box of a stored tensor. Only the rows that the
+        boxes touch are fetched.
+
+        :raises TensorMismatchError: there is no such tensor, or it has another dtype or shape.
+        """
+        by_name: dict[str, list[Piece]] = {}
+        for piece, data in wanted.items():
+            if self.tensors.get(piece.name) != piece.whole or len(data) != piece.nbytes:
+                evidence = [f"wanted: {piece}", f"stored: {self.tensors.get(piece.name)}"]
+                raise TensorMismatchError(
+                    what=self.name, fix="load it into the same model.", evidence=evidence
+                )
+            by_name.setdefault(piece.name, []).append(piece)
+        for rank in self.ranks:
+            self._read_rank(rank, wanted, by_name)
+
+    def _read_rank(
+        self, rank: RankReader, wanted: Mapping[Piece, ByteArray], by_name: Mapping[str, Sequence[Piece]]
+    ) -> None:
+        spans: list[Span] = []
+        scattered: list[tuple[Piece, Piece, Piece, ByteArray]] = []
+        for stored, (at, size) in rank.places.items():
+            with parsing(self.name):
+                if size != stored.nbytes:
+                    raise ValueError(
+                        f"a piece of {stored.name[:200]!r} has {size} bytes, not {stored.nbytes}"
+                    )
+            for piece in by_name.get(stored.name, ()):
+                if (common := stored.overlap(piece)) is None:
+                    continue
+                rows = stored.rows(common)
+                if rows == common == piece.rows(common):
+                    data = wanted[piece][piece.start_of(rows) :][: rows.nbytes]
+                else:
+                    data = np.empty(rows.nbytes, np.uint8)
+                    scattered.append((piece, common, rows, data))
+                spans.append((at + stored.start_of(rows), data))
+        if scattered:
+            require_memory(sum(len(data) for *_, data in scattered), "dividing tensors in another way")
+        rank.read(spans)
+        for piece, common, rows, data in scattered:
+            piece.view(wanted[piece], common)[...] = rows.view(data, common)

@@ -1,0 +1,44 @@
+"""Checking that host memory is available before it is used: otherwise the kernel kills the training."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.tensors.errors import HostMemoryError
+
+_V1 = ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
+_V2 = ("sys/fs/cgroup", "memory.max", "memory.current", "")
+
+
+def require_memory(nbytes: int, purpose: str, root: Path = Path("/")) -> None:
+    """Raise `HostMemoryError` unless the machine and each of this process's cgroups leave `nbytes` bytes.
+
+    :param root: where /proc and /sys are.
+    """
+    free, limit = min(_free_bytes(root))
+    if nbytes > free:
+        needed = -(-nbytes >> 20)
+        raise HostMemoryError(needed_mib=needed, purpose=purpose, limit=limit, free_mib=max(free, 0) >> 20)
+
+
+def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:
+    yield _numbers(root / "proc/meminfo")["MemAvailable:"] << 10, "the machine"
+    for line in (root / "proc/self/cgroup").read_text().splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        mount, limit, usage, prefix = _V1 if controllers else _V2
+        for group in (Path(path), *Path(path).parents):
+            folder = root / mount / group.relative_to("/")
+            # A container does not see its parents, and "max" is no limit.
+            with suppress(OSError, ValueError, KeyError):
+                stat = _numbers(folder / "memory.stat")
+                cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+                used = int((folder / usage).read_text()) - cache
+                yield int((folder / limit).read_text()) - used, f"the cgroup {group}"
+
+
+def _numbers(file: Path) -> dict[str, int]:
+    return {words[0]: int(words[1]) for words in map(str.split, file.read_text().splitlines())}

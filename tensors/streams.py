@@ -1,0 +1,266 @@
+"""One rank's manifest: its pieces, or their patches, stored one behind the other in a single stream.
+
+With one stream a model of thousands of small tensors costs no more calls than one of a few large ones. Pieces
+begin on pages, so that an unchanged one gives the same chunks again.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+import numpy as np
+
+from cw_snapshot._system.destinations import Destination, RunArray
+from cw_snapshot.errors import InternalError
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import read_locations
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.pages import PAGE_SIZE, round_up
+from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.read.reader import TreeReader, load_manifest
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
+from cw_snapshot.storage.write.writer import TreeWriter
+from cw_snapshot.tensors.errors import TensorsDamagedError
+from cw_snapshot.tensors.layout import ByteArray, Piece, encode_piece, parse_piece
+
+SCHEMA = "cw-snapshot/tensors/1"
+WRITER_MEMORY = 256 << 20
+"""The most bytes of buffers that storing one rank's pieces takes, beside the pieces themselves."""
+THREADS = 4
+"""The most threads of a rank that compress or decompress: its node has other ranks, and data loaders."""
+
+_STREAM = "tensors"
+_FILES = "files/"
+_NICE = 19
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True)
+class RankManifest:
+    """What a rank has stored, for the rank that commits."""
+
+    rank: int
+    ref: ManifestRef
+    tensors: int
+    """How many tensors begin in this rank's pieces, so that the sum over all ranks counts each once."""
+    tensor_bytes: int
+    stored_bytes: int
+    """What the rank has added to the store."""
+    intact: bool = False
+    """Whether the rank checked at its end that no prune has removed or can soon remove what it needs."""
+
+    def node(self, name: str) -> NodeManifest:
+        return NodeManifest(name, self.ref.digest, self.ref.size, self.ref.locations, self.ref.metadata)
+
+
+class Stopwatch:
+    """Says whether so much time has passed that a prune may have deleted data which no commit names."""
+
+    def __init__(self) -> None:
+        self._begun = self._clocks()
+
+    @property
+    def late(self) -> bool:
+        return any(
+            abs(a - b) > trash.trusted_seconds() for a, b in zip(self._clocks(), self._begun, strict=True)
+        )
+
+    @staticmethod
+    def _clocks() -> tuple[float, float]:
+        # In a job that was restored, only the wall clock has counted the time in between.
+        return trash.boot_clock(), time.time()
+
+
+def write_rank(
+    repository: Repository,
+    rank: int,
+    pieces: Mapping[Piece, ByteArray],
+    metadata: Mapping[str, Any],
+    *,
+    history: TreeHistory | None,
+    files: Mapping[str, bytes] | None = None,
+) -> RankManifest:
+    """Store the bytes given for each piece, and return once they are durable.
+
+    :param history: where to find the chunks that need not be stored again. None for patches, which are new
+        and compressed already; they are stored with the fewest requests.
+    :param files: small files to store with them.
+    """
+    watch = Stopwatch()
+    broker: ChunkBroker = LocalBroker(ChunkIndex([]))
+    if history is not None:
+        broker = KnownChunks(repository, history, broker)
+    source = _Concatenation(list(pieces.values()), PAGE_SIZE if history else 1)
+    table = [
+        {**encode_piece(piece), "at": at, "size": len(data)}
+        for (piece, data), at in zip(pieces.items(), source.starts, strict=True)
+    ]
+    with TreeWriter(
+        repository,
+        broker,
+        threads=THREADS,
+        memory=WRITER_MEMORY,
+        compression=Compression.AUTO if history else Compression.FAST,
+        worker_init=lower_priority if history else None,
+        probe=False,
+    ) as writer:
+        writer.add_stream(_STREAM, source, _STREAM, source.size)
+        for name, data in (files or {}).items():
+            writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
+        ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
+        intact = history is not None and not watch.late and writer.packs_exist()
+    count = len({piece.name for piece in pieces if not any(piece.offsets)})
+    return RankManifest(rank, ref, count, sum(p.nbytes for p in pieces), writer.stats.stored_bytes, intact)
+
+
+def lower_priority() -> None:
+    """Let the calling thread run mostly when the training leaves a CPU idle."""
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, _NICE)  # Linux takes 0 for the thread, not the process
+
+
+class _Concatenation:
+    """A `PageSource` of arrays, each of which begins at a multiple of `alignment`."""
+
+    reads_in_any_order = True
+
+    def __init__(self, arrays: Sequence[ByteArray], alignment: int) -> None:
+        self._arrays = arrays
+        self.starts: list[int] = []
+        self.size = 0
+        for array in arrays:
+            self.starts.append(self.size)
+            self.size += len(array) + -len(array) % alignment
+
+    def runs(self) -> Sequence[tuple[int, int]]:
+        return [(0, round_up(self.size))] if self.size else []
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        target, filled = np.frombuffer(buffer, np.uint8), 0
+        for number in range(bisect_right(self.starts, start) - 1, len(self.starts)):
+            at = self.starts[number] - start
+            if at >= len(target):
+                break
+            part = self._arrays[number][max(-at, 0) : len(target) - at]
+            target[filled : max(at, 0)] = 0
+            filled = max(at, 0) + len(part)
+            target[max(at, 0) : filled] = part
+        target[filled:] = 0
+
+    def finish(self) -> None:
+        pass
+
+
+Span = tuple[int, ByteArray]
+"""A position in a rank's stream, and the array that is to get the bytes from there on."""
+
+
+@dataclass
+class _SpanSink:
+    """A `PageSink` for spans, sorted by position. They may overlap."""
+
+    spans: Sequence[Span]
+    _layers: list[list[tuple[int, int, int]]] = field(default_factory=list)
+
+    def destinations(self, data: RunArray) -> Sequence[Destination]:
+        for at, array in self.spans:
+            layer = next((rows for rows in self._layers if sum(rows[-1][:2]) <= at), None)
+            if layer is None:
+                self._layers.append(layer := [])
+            layer.append((at, len(array), array.ctypes.data))
+        return [Destination(np.array(rows, np.uint64)) for rows in self._layers]
+
+    def zero(self, runs: RunArray) -> None:
+        starts = runs[:, 0].astype(np.int64)
+        ends = starts + runs[:, 1].astype(np.int64)
+        for at, array in self.spans:
+            for row in range(ends.searchsorted(at, "right"), starts.searchsorted(at + len(array))):
+                array[max(starts[row] - at, 0) : ends[row] - at] = 0
+
+
+@contextmanager
+def parsing(entry: str) -> Iterator[None]:
+    """Turn a ValueError about the stored content of `entry` into `TensorsDamagedError`."""
+    try:
+        yield
+    except ValueError as error:
+        raise TensorsDamagedError(entry=entry, what=str(error)) from error
+
+
+class RankReader:
+    """Reads one rank's manifest.
+
+    :param entry: the commit's name, for messages.
+    """
+
+    def __init__(self, repository: Repository, ref: ManifestRef, entry: str) -> None:
+        self._repository, self._ref, self._entry = repository, ref, entry
+        with ThreadPoolExecutor(1) as pool:
+            index = pool.submit(self._own_packs)
+            self._manifest = load_manifest(repository, ref)
+        self._index = index.result()
+        with parsing(entry):
+            fields = JsonFields(self._manifest.metadata)
+            if (schema := fields.text("schema")) != SCHEMA:
+                raise UnsupportedFormatError(name=entry, found=schema[:80], supported=SCHEMA)
+            self.metadata = fields.mapping("values")
+            rows = [JsonFields(row, "a piece") for row in fields.sequence("pieces")]
+            self.places = {parse_piece(row): (row.number("at"), row.number("size")) for row in rows}
+            """For each piece, the position and size of its bytes, or of its patch, in the stream."""
+            stream = self._manifest.streams.get(_STREAM)
+            stored = PAGE_SIZE * int(stream.extents["pages"].sum()) if stream else 0
+            if stream is None or stored != round_up(stream.size or 0):
+                raise ValueError("its stream is missing or has a hole")
+            if any(at + size > stored for at, size in self.places.values()):
+                raise ValueError("a piece lies outside its stream")
+
+    def read(self, spans: Sequence[Span], threads: int = THREADS) -> None:
+        """Fill each span's array, from the chunks that these spans touch and no others. All are verified."""
+        spans = sorted((span for span in spans if len(span[1])), key=lambda span: span[0])
+        if not spans:
+            return
+        if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
+            raise InternalError(what="tensors can be read only into contiguous, writable arrays")
+        stream = self._manifest.streams[_STREAM]
+        starts = stream.extents["start"].astype(np.int64)
+        wanted = np.zeros(len(starts), np.bool_)
+        for at, array in spans:
+            wanted[starts.searchsorted(at, "right") - 1 : starts.searchsorted(at + len(array))] = True
+        part = replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[wanted])})
+        self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
+
+    def files(self) -> dict[str, bytes]:
+        """Return the small files that were stored with the pieces, by name."""
+        names = [name for name in self._manifest.streams if name.startswith(_FILES)]
+        found = self._with_tree(self._manifest, lambda tree: tree.read_files(names)) if names else {}
+        return {name.removeprefix(_FILES): data for name, data in found.items()}
+
+    def _own_packs(self) -> ChunkIndex | None:
+        with suppress(IntegrityError):
+            if self._ref.locations is not None:
+                return ChunkIndex(read_locations(self._repository, self._ref.locations))
+        return None
+
+    def _with_tree(self, manifest: Manifest, work: Callable[[TreeReader], _Result]) -> _Result:
+        """Try the packs that the writer named, without asking whether they exist: each request delays a
+        replica. If a prune has moved the chunks since, search for them as a restore does.
+        """
+        if self._index is not None:
+            with suppress(IntegrityError):
+                return work(TreeReader(self._repository, self._ref, index=self._index, manifest=manifest))
+        return work(TreeReader(self._repository, self._ref, manifest=manifest))
