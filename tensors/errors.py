@@ -44,3 +44,44 @@ class HostMemoryError(CwError):
 
     code = "host-memory"
     exit_code = ExitCode.REFUSED
+
+
+class UnsupportedValueError(CwError):
+    """The state's {key} is or holds {what}. A checkpoint can't store that, since nothing in it is pickled.
+
+    Fix: convert it in your `state_dict()` to dense tensors, numbers, text, bytes, lists or dicts.
+    """
+
+    code = "unsupported-value"
+    exit_code = ExitCode.REFUSED
+
+
+class TensorChangedError(CwError):
+    """{key} was changed outside `optimizer.step()` while it was copied in the background. Nothing was stored.
+
+    Fix: pass `defer=False`, and all tensors are copied before the call returns.
+    """
+
+    code = "tensor-changed"
+    exit_code = ExitCode.ABORTED
+
+
+class SaveFailedError(CwError):
+    """A checkpoint of {name} was not saved. The earlier ones and the training's state are unharmed.
+
+    Fix: remove the cause and save again. To train on without this checkpoint, catch this error and repeat
+    the call that raised it.
+    """
+
+    code = "save-failed"
+    exit_code = ExitCode.LOST
+
+
+class LatestChangedError(CwError):
+    """The ranks have found different checkpoints to load. Nothing was loaded.
+
+    Fix: let one rank call `Reader.find()`, and give that id to every rank as `checkpoint_id`.
+    """
+
+    code = "latest-changed"
+    exit_code = ExitCode.REFUSED

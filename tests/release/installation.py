@@ -124,7 +124,8 @@ class Installation:
         shutil.copytree(built / "cw_snapshot" / "native", self._package / "native")
         for part in (part for part in _PARTS if (source / part).exists()):  # older releases have fewer
             (self._package / part).symlink_to(source / part)
-        for module in [*source.glob("api/cw_snapshot/*.py"), *source.glob("api/cw_snapshot/_system")]:
+        api = source / "api" / "cw_snapshot"
+        for module in [*api.glob("*.py"), *api.glob("_system"), *api.glob("torch")]:
             (self._package / module.name).symlink_to(module)
         used = output_of(self.python, "-I", "-c", "import cw_snapshot.cli as c; print(c.__file__, end='')")
         assert Path(used).samefile(source / "cli" / "__init__.py")

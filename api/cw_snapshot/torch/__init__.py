@@ -1,0 +1,17 @@
+"""Checkpoints and weights of PyTorch code in a repository (docs/guides/checkpoints.md).
+
+This runs inside the training process and needs no root. The names in `__all__` are public.
+"""
+
+from importlib.util import find_spec
+
+if find_spec("torch") is None:
+    raise ModuleNotFoundError(
+        "cw_snapshot.torch needs PyTorch, which this Python does not have. Fix: install cw-snapshot into the "
+        "environment of your training, or run `pip install torch` in this one.",
+        name="torch",
+    )
+
+from cw_snapshot.torch._checkpoints import Reader, Writer
+
+__all__ = ["Reader", "Writer"]

@@ -1,0 +1,301 @@
+"""Copying tensors into host memory without stopping the training for it.
+
+Only `optimizer.step()` changes parameters and optimizer state. So they are copied during the next forward and
+backward pass, and a hook makes the next step wait. Everything else, such as BatchNorm's buffers, is copied
+at once.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+import weakref
+from collections.abc import Hashable, Iterable, Mapping
+from concurrent.futures import Future
+from functools import cache
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+from torch.distributed.tensor import DTensor
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from cw_snapshot.tensors.errors import TensorChangedError
+from cw_snapshot.tensors.host_memory import require_memory
+from cw_snapshot.tensors.layout import ByteArray
+
+Key = TypeVar("Key", bound=Hashable)
+
+_ALIGNMENT = 64
+_GROWTH = 1 << 30
+"""The bytes that are allocated between two checks of the host's memory."""
+
+_stagings: list[weakref.ref[Staging]] = []
+_between_steps: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The optimizers that have made a step since the hooks exist, and are not making one now."""
+
+
+def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a DTensor, or the tensor itself, without a wrapper that only marks it."""
+    if isinstance(tensor, DTensor):
+        tensor = tensor._local_tensor
+    # As torchao's for training in float8. The result of a collective is not there yet.
+    if hasattr(tensor, "__tensor_flatten__") and not hasattr(tensor, "trigger_wait"):
+        inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+        inner = [one for one in inner if (one.shape, one.dtype) == (tensor.shape, tensor.dtype)]
+        if len(inner) == 1:
+            return inner[0]
+    return tensor
+
+
+def bytes_of(tensor: torch.Tensor) -> ByteArray:
+    """Return the bytes of a tensor in host memory; its own memory if it is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg()
+    dense = (dense.view(torch.uint8) if dense.itemsize == 1 else dense).contiguous()
+    # A contiguous tensor may have any stride where a dimension has one element or none.
+    array: ByteArray = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
+    return array
+
+
+def tensor_of(data: ByteArray, dtype: torch.dtype, shape: Iterable[int]) -> torch.Tensor:
+    """Return a tensor in the memory of `data`."""
+    if not data.size:
+        return torch.empty(tuple(shape), dtype=dtype, device="cpu")
+    return torch.from_numpy(data).view(dtype).view(tuple(shape))
+
+
+class _Copy(NamedTuple):
+    key: Any
+    given: torch.Tensor
+    """The caller's tensor. A change of a DTensor raises its version, but not that of its shard."""
+    source: torch.Tensor
+    buffer: torch.Tensor
+
+
+class Staging:
+    """Host memory for a copy of some tensors, kept from one copy to the next.
+
+    :param defer: whether what an optimizer owns is copied in the background. An optimizer is known from its
+        first step after a Staging was made.
+    """
+
+    def __init__(self, defer: bool = True) -> None:
+        self.defer = defer
+        self._memory: ByteArray = np.empty(0, np.uint8)
+        self._pinned = False
+        self._layout: list[tuple[torch.dtype, torch.Size]] = []
+        self._buffers: list[tuple[ByteArray, torch.Tensor]] = []
+        self._streams: dict[torch.device, Any] = {}
+        self._copying: _BackgroundCopy | None = None
+        self._failure: BaseException | None = None
+        _register_hooks()
+        _stagings.append(weakref.ref(self, _stagings.remove))
+
+    def begin(
+        self, tensors: Mapping[Key, torch.Tensor], dtypes: Mapping[Key, torch.dtype] | None = None
+    ) -> Future[dict[Key, ByteArray]]:
+        """Begin to copy the tensors as they are now; of a DTensor, this rank's shard.
+
+        The arrays stay valid until the next call. Tied tensors share one.
+
+        :param dtypes: the types to which some of them are cast, on their device.
+        :raises HostMemoryError: there is no room for the copy.
+        """
+        self._wait()
+        places: dict[Key, int] = {}
+        seen: dict[Hashable, int] = {}
+        sources: list[tuple[Key, torch.Tensor, torch.Tensor]] = []
+        layout = []
+        for key, given in tensors.items():
+            source = local_tensor(given)
+            form = dtypes.get(key, source.dtype) if dtypes else source.dtype, source.shape
+            view = source.dtype, source.stride(), source.is_conj(), source.is_neg()
+            # A subclass may have no address.
+            places[key] = seen.setdefault((source.data_ptr() or id(source), form, view), len(sources))
+            if places[key] == len(sources):
+                sources.append((key, given, source))
+                layout.append(form)
+        self._allocate(layout, pinned=any(source.is_cuda for _, _, source in sources))
+
+        owned = _owned_by_optimizers() if self.defer else {}
+        now: list[_Copy] = []
+        later: list[_Copy] = []
+        for (key, given, source), (_, buffer) in zip(sources, self._buffers, strict=True):
+            deferred = 0 < source.numel() <= owned.get(source.data_ptr(), 0) and not given.is_inference()
+            (later if deferred else now).append(_Copy(key, given, source, buffer))
+        # On a GPU these are only queued, but before whatever the caller queues next.
+        _copy_all(now)
+        streams = {}
+        for device in {source.device for _, _, source in sources if source.is_cuda}:
+            if device not in self._streams:
+                self._streams[device] = torch.cuda.Stream(device)
+            streams[device] = self._streams[device]
+            streams[device].wait_stream(torch.cuda.current_stream(device))
+        arrays = {key: self._buffers[place][0] for key, place in places.items()}
+        self._copying = _BackgroundCopy(later, streams, arrays)
+        return self._copying.done
+
+    def fail_next_step(self, error: BaseException) -> None:
+        """Make the next step of any optimizer raise this error, before it changes anything."""
+        self._failure = error
+
+    def raise_failure(self) -> None:
+        """Raise the error that is meant for the next step now, and not again."""
+        if error := self._failure:
+            self._failure = None
+            raise error
+
+    def close(self) -> None:
+        """Wait for the copy, and give up the memory. It is freed with the last of its arrays."""
+        self._wait()
+        self._release()
+
+    def _before_step(self) -> None:
+        if copying := self._copying:
+            copying.allow_changes()
+        self.raise_failure()
+
+    def _wait(self) -> None:
+        if self._copying:
+            self._copying.done.exception()
+            self._copying = None
+
+    def _release(self) -> None:
+        self._memory, self._pinned, self._layout, self._buffers = np.empty(0, np.uint8), False, [], []
+
+    def _allocate(self, layout: list[tuple[torch.dtype, torch.Size]], pinned: bool) -> None:
+        if layout == self._layout and pinned <= self._pinned:
+            return
+        sizes = [shape.numel() * dtype.itemsize for dtype, shape in layout]
+        starts = np.cumsum([0, *(size + -size % _ALIGNMENT for size in sizes)]).tolist()
+        if starts[-1] > self._memory.size or pinned > self._pinned:
+            self._release()
+            self._memory, self._pinned = _host_memory(starts[-1], pinned), pinned
+        arrays = [self._memory[start : start + size] for start, size in zip(starts, sizes, strict=False)]
+        with torch.inference_mode(False):
+            self._buffers = [(one, tensor_of(one, *form)) for one, form in zip(arrays, layout, strict=True)]
+        self._layout = layout
+
+
+class _BackgroundCopy:
+    """A thread that copies tensors; those of a GPU on a side stream."""
+
+    def __init__(self, copies: list[_Copy], streams: dict[torch.device, Any], result: Any) -> None:
+        self.done: Future[Any] = Future()
+        self.done.set_running_or_notify_cancel()
+        self._versions = [(one.key, one.given, one.given._version) for one in copies]
+        self._changed: list[Any] = []
+        self._events: dict[torch.device, Any] = {}
+        self._queued, self._lock = threading.Event(), threading.Lock()
+        threading.Thread(target=self._run, args=(copies, streams, result), name="cw-snapshot staging").start()
+
+    def allow_changes(self) -> None:
+        """Return when the caller may change the tensors. For a GPU's, its stream waits and not the caller."""
+        if self.done.done():
+            return
+        self._queued.wait()
+        self._compare_versions()
+        for device, event in self._events.items():
+            torch.cuda.current_stream(device).wait_event(event)
+
+    def _run(self, copies: list[_Copy], streams: dict[torch.device, Any], result: Any) -> None:
+        try:
+            self._queue(copies, streams)
+            for event in self._events.values():
+                event.synchronize()
+            self._compare_versions()
+            if self._changed:
+                raise TensorChangedError(key=self._changed[0])
+        except BaseException as error:
+            self.done.set_exception(error)
+        else:
+            self.done.set_result(result)
+
+    def _queue(self, copies: list[_Copy], streams: dict[torch.device, Any]) -> None:
+        try:
+            for device, stream in streams.items():
+                # A new thread would otherwise make a context on the first GPU.
+                torch.cuda.set_device(device)
+                with torch.cuda.stream(stream):
+                    _copy_all([one for one in copies if one.source.device == device])
+                self._events[device] = stream.record_event(torch.cuda.Event(blocking=True))
+            _copy_all([one for one in copies if not one.source.is_cuda])
+        finally:
+            self._queued.set()
+
+    def _compare_versions(self) -> None:
+        """Note what was changed in place. Only the first call looks: later changes do no harm."""
+        with self._lock:
+            self._changed += [key for key, tensor, version in self._versions if tensor._version != version]
+            self._versions = []
+
+
+def _copy_all(copies: list[_Copy]) -> None:
+    """Copy in few calls, since each must get the GIL back from the training."""
+    for cuda in (True, False):
+        pairs = [copyable(one.buffer, one.source) for one in copies if one.source.is_cuda == cuda]
+        if pairs:
+            # A copy that does not block casts on the GPU.
+            with torch.no_grad():
+                torch._foreach_copy_(*zip(*pairs, strict=True), non_blocking=cuda)
+
+
+def copyable(buffer: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return both as bytes if that gives the same copy: torch can not copy some of its smallest types."""
+    if source.itemsize == 1 and source.dtype == buffer.dtype:
+        return buffer.view(torch.uint8), source.view(torch.uint8)
+    return buffer, source
+
+
+def _host_memory(nbytes: int, pinned: bool) -> ByteArray:
+    """Allocate, checking all along: the other ranks of the node are doing the same."""
+    purpose = "a copy of the tensors"
+    require_memory(nbytes, purpose)
+    # torch's allocator would round pinned memory up to a power of two, and never free it. Shared, as CUDA's
+    # own is, since a fork copies private pinned pages at once.
+    memory = np.frombuffer(mmap.mmap(-1, nbytes or 1), np.uint8) if pinned else np.empty(nbytes, np.uint8)
+    for start in range(0, nbytes, _GROWTH):
+        if start:
+            require_memory(nbytes - start, purpose)
+        memory[start : start + _GROWTH : mmap.PAGESIZE] = 0
+    if pinned:
+        runtime, address, portable = torch.cuda.cudart(), memory.ctypes.data, 1
+        torch.cuda.check_error(runtime.cudaHostRegister(address, memory.size, portable))
+        weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
+    return memory
+
+
+def _owned_by_optimizers() -> dict[int, int]:
+    """Return the number of elements, by address, of what only a step that runs our hook will change."""
+    tensors: list[Any] = []
+    for optimizer in list(_between_steps):
+        # A CUDA graph repeats a step without its hooks.
+        if not any(group.get("capturable") for group in optimizer.param_groups):
+            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+                state = optimizer.state.get(parameter)
+                tensors += [parameter, *(state.values() if isinstance(state, dict) else ())]
+    plain = (local_tensor(one) for one in tensors if isinstance(one, torch.Tensor))
+    return {
+        one.data_ptr(): one.numel()
+        for one in plain
+        if type(one) in (torch.Tensor, torch.nn.Parameter) and one.layout is torch.strided
+    }
+
+
+@cache
+def _register_hooks() -> None:
+    def before_step(optimizer: Any, *_: object) -> None:
+        # A save from within a step's closure would not be waited for.
+        _between_steps.discard(optimizer)
+        for reference in _stagings.copy():  # a collection may remove one
+            if staging := reference():
+                staging._before_step()
+
+    def after_step(optimizer: Any, *_: object) -> None:
+        _between_steps.add(optimizer)
+
+    register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(after_step))
+    # A child has none of the threads that it would wait for.
+    os.register_at_fork(after_in_child=_stagings.clear)

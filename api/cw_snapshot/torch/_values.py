@@ -1,0 +1,206 @@
+"""What a state holds besides tensors, as JSON: reading a checkpoint must not run code, as unpickling does.
+
+None, bool, str, lists and ordinary numbers stand for themselves. Any other value is an object with one field,
+which is named after its type (docs/internals/tensors.md).
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import math
+from argparse import Namespace
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from pathlib import PosixPath
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from cw_snapshot.tensors.errors import UnsupportedValueError
+from cw_snapshot.tensors.layout import DTYPES
+from cw_snapshot.torch._staging import bytes_of, tensor_of
+
+_EXACT_INTEGERS = 1 << 53
+"""From here on, other readers of JSON round."""
+_FACTORY_NAMES: dict[Any, str | None] = {kind: kind.__name__ for kind in (int, float, list, dict, set)}
+_FACTORY_NAMES[None] = None
+_FACTORIES = {name: kind for kind, name in _FACTORY_NAMES.items()}
+_NUMPY_KINDS = "biufcmMSU"
+"""All but objects and records."""
+
+
+class _Refusal(Exception):  # noqa: N818
+    """Says what has no encoding. The caller knows the key."""
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def dtype_named(name: str) -> torch.dtype:
+    if name not in DTYPES or not hasattr(torch, name):
+        raise ValueError(f"this torch has no dtype {name[:80]!r}")
+    return getattr(torch, name)
+
+
+def check_tensor(key: str, tensor: torch.Tensor) -> None:
+    """Raise `UnsupportedValueError` unless the tensor is all in its elements' bytes."""
+    if what := _unsupported(tensor):
+        raise UnsupportedValueError(key=key, what=what)
+
+
+def encode_value(key: str, value: object) -> Any:
+    """Return JSON for the value, which shares nothing with it.
+
+    :raises UnsupportedValueError: it is or holds something that only pickle could save.
+    """
+    try:
+        return _encode(value)
+    except _Refusal as refusal:
+        raise UnsupportedValueError(key=key, what=str(refusal)) from None
+    except RecursionError:
+        raise UnsupportedValueError(key=key, what="a container that holds itself") from None
+
+
+def decode_value(encoded: Any) -> Any:
+    """Return the value that `encode_value` was given. Anything else raises ValueError."""
+    try:
+        return _decode(encoded)
+    except (TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError) as error:
+        raise ValueError(f"{type(error).__name__}: {str(error)[:200]}") from error
+
+
+def _unsupported(tensor: torch.Tensor) -> str:
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+        return f"a tensor of the class {type(tensor).__name__}"
+    if tensor.layout is not torch.strided or tensor.is_nested:
+        return "a sparse or nested tensor"
+    if tensor.is_meta:
+        return "a tensor on the meta device"
+    return "" if dtype_name(tensor.dtype) in DTYPES else f"a tensor of {tensor.dtype}"
+
+
+def _encode(value: Any) -> Any:
+    kind = type(value)
+    if value is None or kind is str or kind is bool:
+        return value
+    if (kind is int and abs(value) < _EXACT_INTEGERS) or (kind is float and math.isfinite(value)):
+        return value
+    if kind is list:
+        return [_encode(one) for one in value]
+    if isinstance(value, torch.Tensor):
+        kind = torch.Tensor
+    elif isinstance(value, np.generic):
+        kind = np.generic
+    if kind not in _TAGS:
+        raise _Refusal(f"an object of the class {kind.__module__}.{kind.__qualname__}")
+    return {_TAGS[kind]: _encode(_TYPES[_TAGS[kind]].parts(value))}
+
+
+def _decode(encoded: Any) -> Any:
+    if type(encoded) is list:
+        return [_decode(one) for one in encoded]
+    if type(encoded) is dict:
+        ((tag, parts),) = encoded.items()
+        return _TYPES[tag].build(_decode(parts))
+    return encoded
+
+
+def _text(data: Any) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _data(text: str) -> bytes:
+    return base64.b64decode(text, validate=True)
+
+
+def _pairs(mapping: Any) -> list[Any]:
+    return [list(pair) for pair in mapping.items()]
+
+
+def _defaultdict_parts(value: defaultdict[Any, Any]) -> list[Any]:
+    if value.default_factory not in _FACTORY_NAMES:
+        raise _Refusal(f"a defaultdict of {value.default_factory}")
+    return [_FACTORY_NAMES[value.default_factory], _pairs(value)]
+
+
+def _array_parts(array: Any) -> list[Any]:
+    if array.dtype.kind not in _NUMPY_KINDS:
+        raise _Refusal(f"a numpy array of {array.dtype}")
+    array = np.asarray(array)
+    return [array.dtype.str, list(array.shape), _text(array.tobytes())]
+
+
+def _array(parts: list[Any]) -> Any:
+    dtype, shape, text = parts
+    if np.dtype(dtype).kind not in _NUMPY_KINDS:
+        raise ValueError(f"a numpy array of {np.dtype(dtype)}")
+    return np.frombuffer(_data(text), dtype).reshape(shape).copy()
+
+
+def _tensor_parts(tensor: torch.Tensor) -> list[Any]:
+    if what := _unsupported(tensor):
+        raise _Refusal(what)
+    return [dtype_name(tensor.dtype), list(tensor.shape), _text(bytes_of(tensor.cpu()))]
+
+
+def _tensor(parts: list[Any]) -> torch.Tensor:
+    dtype, shape, text = parts
+    data = np.frombuffer(_data(text), np.uint8).copy()
+    if data.size != math.prod(shape) * DTYPES[dtype].width:
+        raise ValueError("a tensor's bytes don't fit its shape")
+    return tensor_of(data, dtype_named(dtype), shape)
+
+
+class _ValueType(NamedTuple):
+    kind: type
+    parts: Callable[[Any], Any]
+    """Takes a value apart into simpler ones."""
+    build: Callable[[Any], Any]
+
+
+_TYPES = {
+    "int": _ValueType(int, hex, lambda text: int(text, 16)),
+    "float": _ValueType(float, repr, float),
+    "complex": _ValueType(complex, lambda value: [value.real, value.imag], lambda parts: complex(*parts)),
+    "bytes": _ValueType(bytes, _text, _data),
+    "bytearray": _ValueType(bytearray, _text, lambda text: bytearray(_data(text))),
+    "BytesIO": _ValueType(
+        io.BytesIO, lambda file: _text(file.getvalue()), lambda text: io.BytesIO(_data(text))
+    ),
+    "tuple": _ValueType(tuple, list, tuple),
+    "set": _ValueType(set, list, set),
+    "frozenset": _ValueType(frozenset, list, frozenset),
+    "range": _ValueType(
+        range, lambda value: [value.start, value.stop, value.step], lambda parts: range(*parts)
+    ),
+    "deque": _ValueType(
+        deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1])
+    ),
+    "dict": _ValueType(dict, _pairs, dict),
+    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict),
+    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs))),
+    "defaultdict": _ValueType(
+        defaultdict, _defaultdict_parts, lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1])
+    ),
+    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**fields)),
+    "SimpleNamespace": _ValueType(SimpleNamespace, vars, lambda fields: SimpleNamespace(**fields)),
+    "Path": _ValueType(PosixPath, str, PosixPath),
+    "datetime": _ValueType(datetime, datetime.isoformat, datetime.fromisoformat),
+    "timedelta": _ValueType(
+        timedelta,
+        lambda value: [value.days, value.seconds, value.microseconds],
+        lambda parts: timedelta(*parts),
+    ),
+    "numpy.ndarray": _ValueType(np.ndarray, _array_parts, _array),
+    "numpy.generic": _ValueType(np.generic, _array_parts, lambda parts: _array(parts)[()]),
+    "torch.Tensor": _ValueType(torch.Tensor, _tensor_parts, _tensor),
+    "torch.Size": _ValueType(torch.Size, list, torch.Size),
+    "torch.dtype": _ValueType(torch.dtype, dtype_name, dtype_named),
+    "torch.device": _ValueType(torch.device, str, torch.device),
+}
+_TAGS = {one.kind: tag for tag, one in _TYPES.items()}

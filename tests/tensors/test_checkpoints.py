@@ -1,0 +1,42 @@
+"""`Writer` and `Reader` with the real torch, which runs in other processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+CASES = Path(__file__).with_name("checkpoint_cases.py")
+
+
+def cases() -> Iterator[object]:
+    for function, slow, name in re.findall(r"(?m)^def ((slow_)?case_(\w+))", CASES.read_text()):
+        yield pytest.param(function, id=name, marks=[pytest.mark.slow] * bool(slow))
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[subprocess.Popen[str]]:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, CASES], text=True, process_group=0, **pipes) as process:
+        yield process
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("case", list(cases()))
+def test_checkpoints(server: subprocess.Popen[str], case: str, tmp_path: Path) -> None:
+    print(case, tmp_path, file=server.stdin, flush=True)
+    if failure := json.loads(server.stdout.readline()):
+        pytest.fail(failure, pytrace=False)
+
+
+def test_without_torch_the_import_says_what_to_do() -> None:
+    script = "import sys; sys.modules['torch'] = None; import cw_snapshot.tensors.series, cw_snapshot.torch"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert "ModuleNotFoundError: cw_snapshot.torch needs PyTorch" in done.stderr
