@@ -51,6 +51,7 @@ SECTIONS = {
     },
     "Repository": {
         "repo": "create and maintain repositories",
+        "weights": "give replicas the weights that a trainer publishes",
     },
     "Operations": {
         "status": "list takes, restores and migrations",

@@ -85,3 +85,34 @@ class LatestChangedError(CwError):
 
     code = "latest-changed"
     exit_code = ExitCode.REFUSED
+
+
+class OtherRankError(CwError):
+    """Publishing failed on rank {rank}.
+
+    Fix: see that rank's error. The next version that is published is stored whole.
+    """
+
+    code = "other-rank-failed"
+    exit_code = ExitCode.ABORTED
+
+
+class WeightsFolderError(CwError):
+    """The folder {folder} can't take the weights: {what}. The version in it is unchanged.
+
+    Fix: {fix}.
+    """
+
+    code = "weights-folder"
+    exit_code = ExitCode.REFUSED
+
+
+class PublishFailedError(CwError):
+    """Version {version} of {name} {what}. The training's state is unharmed.
+
+    Fix: remove the cause; the next version is stored whole. To train on, catch this error and repeat the call
+    that raised it.
+    """
+
+    code = "publish-failed"
+    exit_code = ExitCode.LOST

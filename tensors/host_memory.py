@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +22,14 @@ def require_memory(nbytes: int, purpose: str, root: Path = Path("/")) -> None:
     if nbytes > free:
         needed = -(-nbytes >> 20)
         raise HostMemoryError(needed_mib=needed, purpose=purpose, limit=limit, free_mib=max(free, 0) >> 20)
+
+
+def is_in_memory(folder: Path) -> bool:
+    """Return whether the folder's files take host memory, as in /dev/shm."""
+    device = folder.stat().st_dev
+    own = f"{os.major(device)}:{os.minor(device)}"
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    return any(line.split()[2] == own and " - tmpfs " in line for line in mounts)
 
 
 def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:

@@ -131,7 +131,7 @@ RECORDED = {
 """Commands that reveal or copy memory, or change jobs, snapshots or keys, with their actions."""
 UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
-    "status-page": "it shows no memory",
+    "status-page, weights follow": "they show no memory",
     "cluster init, cluster issue, cluster write, cluster rotate": "they only write files in their folder",
     "cluster check, cluster nodes": "they touch no job and no snapshot",
     "network test, network plugin-path, goodput": "they touch no job and no snapshot",

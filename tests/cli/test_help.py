@@ -17,6 +17,7 @@ GROUPS = {
     "cluster": list(CLUSTER_COMMANDS),
     "lab": ["up", "status", "down", "cut", "reconnect"],
     "network": ["test", "plugin-path"],
+    "weights": ["follow"],
 }
 NAMES = [[name] for name in COMMANDS if name not in GROUPS]
 NAMES += [[*group.split(), name] for group, names in GROUPS.items() for name in names]

@@ -13,6 +13,7 @@ import io
 import json
 import os
 import pickle
+import pkgutil
 import random
 import sys
 import threading
@@ -625,7 +626,8 @@ def slow_case_a_compiled_step_waits_too():
 def run_case(name, folder):
     os.chdir(folder)
     Repository.init(open_backend(REPOSITORY, create=True))
-    globals()[name]()
+    sys.modules["checkpoint_cases"] = sys.modules[__name__]
+    pkgutil.resolve_name(name)()
 
 
 def main():

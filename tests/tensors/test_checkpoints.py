@@ -1,4 +1,4 @@
-"""`Writer` and `Reader` with the real torch, which runs in other processes."""
+"""`cw_snapshot.torch` with the real torch, which runs in other processes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ CASES = Path(__file__).with_name("checkpoint_cases.py")
 
 
 def cases() -> Iterator[object]:
-    for function, slow, name in re.findall(r"(?m)^def ((slow_)?case_(\w+))", CASES.read_text()):
-        yield pytest.param(function, id=name, marks=[pytest.mark.slow] * bool(slow))
+    for file in (CASES, CASES.with_name("weights_cases.py")):
+        for function, slow, name in re.findall(r"(?m)^def ((slow_)?case_(\w+))", file.read_text()):
+            yield pytest.param(f"{file.stem}:{function}", id=name, marks=[pytest.mark.slow] * bool(slow))
 
 
 @pytest.fixture(scope="module")

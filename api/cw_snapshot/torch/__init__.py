@@ -13,5 +13,7 @@ if find_spec("torch") is None:
     )
 
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._follower import Follower, Update
+from cw_snapshot.torch._publisher import Publisher
 
-__all__ = ["Reader", "Writer"]
+__all__ = ["Follower", "Publisher", "Reader", "Update", "Writer"]

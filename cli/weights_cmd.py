@@ -1,0 +1,158 @@
+"""`cw-snapshot weights follow`: keep a folder of safetensors at the newest weights, or export them once."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.groups import CommandGroup
+from cw_snapshot.cli.base.parameters import parse_seconds
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator.signals import interruptible, raise_if_interrupted
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.tensors.following import WeightsVersion
+    from cw_snapshot.tensors.replica import Replica
+
+_RETRY_SECONDS = 5.0
+_MEANINGS = {
+    ExitCode.REFUSED: "FOLDER has other weights or no room, or NAME holds snapshots",
+    ExitCode.ABORTED: "interrupted, or the command of --then failed",
+    ExitCode.NOT_FOUND: "with --once: no such name or version",
+    ExitCode.INTEGRITY: "with --once: the stored weights are damaged",
+}
+
+
+class ThenFailedError(CwError):
+    """{folder} has {version}, but the command of --then ended with status {status}.
+
+    Fix: see its output. The engine may still serve the version before.
+    """
+
+    code = "then-failed"
+    exit_code = ExitCode.ABORTED
+
+
+@click.group("weights", cls=CommandGroup)
+def weights_command() -> None:
+    """Give inference replicas the weights that a trainer publishes."""
+
+
+@command("follow", *_MEANINGS, ExitCode.UNREACHABLE, meanings=_MEANINGS)
+@settings_options("repository")
+@click.option("--once", is_flag=True, help="Fetch one version, or export a checkpoint, and end.")
+@click.option("--at", metavar="VERSION", help="With --once: this version, label or id, not the newest.")
+@click.option(
+    "--prefix", metavar="KEY", help="For a checkpoint: the key of the model's state, such as model."
+)
+@click.option("--then", metavar="COMMAND", help="Run this shell command after each version is in FOLDER.")
+@click.option(
+    "--every", type=parse_seconds, default="0.25s", metavar="DURATION", help="Look this often (0.25s)."
+)
+@click.argument("name")
+@click.argument("folder", type=GivenPath())
+def follow_command(
+    context: CommandContext,
+    once: bool,
+    at: str | None,
+    prefix: str | None,
+    then: str | None,
+    every: float,
+    name: str,
+    folder: Path,
+) -> None:
+    """Keep FOLDER/model.safetensors at the newest weights under NAME, for transformers, vLLM or SGLang.
+
+    The file is replaced at once by each whole, checked version. If the store does not answer, a version is
+    damaged or COMMAND fails, this says so and tries again. COMMAND gets the variables CW_WEIGHTS_FOLDER,
+    CW_WEIGHTS_VERSION and CW_WEIGHTS_ID, and FOLDER does not change while it runs.
+
+    \b
+    cw-snapshot weights follow llama.weights /dev/shm/policy --then ./reload-engine
+    cw-snapshot weights follow llama.checkpoints export --once --prefix model
+    """
+    from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+    from cw_snapshot.tensors.folder import FolderCopy
+    from cw_snapshot.tensors.replica import Replica, export_checkpoint
+    from cw_snapshot.tensors.series import LATEST, Series
+
+    if not once and (context.json or at is not None or prefix is not None):
+        raise UsageError(what="--at, --prefix and --json need --once")
+    series, copy = Series(context.repository(), name, None), FolderCopy(folder, name)
+    with interruptible():
+        if not once:
+            newest = series.previous()
+            if newest is None:
+                note(f"waiting for the first version of {name}")
+            elif kind_of(newest) is EntryKind.CHECKPOINT:
+                raise UsageError(what=f"{name} holds checkpoints: export one with --once")
+            _follow(Replica(series, copy), copy.path, then, every)
+        commit = series.find(at or LATEST)
+        if kind_of(commit) is EntryKind.CHECKPOINT:
+            version = export_checkpoint(series, commit, copy, prefix)
+        elif prefix is not None:
+            raise UsageError(what=f"--prefix is for checkpoints, and {name} holds weights")
+        else:
+            version = Replica(series, copy).stage(commit.snapshot).version
+        if not (copy.path / "config.json").exists():
+            note(f"note: engines also need the model's config.json and tokenizer in {copy.path}")
+        _run(then, copy.path, version)
+    document = {"name": name, "id": version.id, "version": version.version, "folder": str(copy.path)}
+    context.emit("weights-follow", document, lambda: _print(copy.path, version))
+
+
+weights_command.add_command(follow_command)
+
+
+def _follow(replica: Replica, folder: Path, then: str | None, every: float) -> NoReturn:
+    from cw_snapshot.storage.errors import IntegrityError, StoreError
+    from cw_snapshot.tensors.errors import TensorsDamagedError
+
+    done: str | None = None
+    warned = ""
+    while True:
+        pause = every
+        try:
+            if staged := replica.stage_other_than(done):
+                version = staged.version
+                del staged  # a file that is mapped can't be used again for a later version
+                _run(then, folder, version)
+                _print(folder, version)
+                done, pause = version.id, 0
+            warned = ""
+        except (StoreError, IntegrityError, TensorsDamagedError, ThenFailedError) as error:
+            if warned != error.message:
+                note(f"warning: {error.message} Trying again every {_RETRY_SECONDS:.0f} s.")
+            warned, pause = error.message, _RETRY_SECONDS
+        raise_if_interrupted()
+        time.sleep(pause)
+
+
+def _run(then: str | None, folder: Path, version: WeightsVersion) -> None:
+    if then is None:
+        return
+    number = "" if version.version is None else str(version.version)
+    variables = {"CW_WEIGHTS_FOLDER": str(folder), "CW_WEIGHTS_VERSION": number, "CW_WEIGHTS_ID": version.id}
+    ended = subprocess.run(
+        ["/bin/sh", "-c", then], env=os.environ | variables, stdout=sys.stderr, check=False
+    )
+    if ended.returncode:
+        raise ThenFailedError(folder=folder, version=_text(version), status=ended.returncode)
+
+
+def _text(version: WeightsVersion) -> str:
+    what = "the checkpoint" if version.version is None else f"version {version.version}"
+    return f"{what} ({version.name}/{version.id})"
+
+
+def _print(folder: Path, version: WeightsVersion) -> None:
+    click.echo(printable(f"{folder} has {_text(version)}"))

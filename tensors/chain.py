@@ -1,0 +1,83 @@
+"""The chain of a version of weights: a keyframe, and the patches that lead from it to that version. Pure.
+
+A version's commit names the manifests of its whole chain. So it stays readable when earlier commits are
+deleted, and a prune needs no notion of chains.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Any
+
+from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot.storage.format.commit import Commit, NodeManifest, is_snapshot_id
+
+MAX_PATCHES = 64
+"""The most patches behind a keyframe. A replica that joins must fetch them all."""
+_MAX_MANIFESTS = 1 << 15
+"""So many fit well into a commit."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """A keyframe or a patch."""
+
+    state: str
+    """A random id of the weights that result. Version numbers repeat when a trainer is rolled back."""
+    nodes: tuple[NodeManifest, ...]
+    """A manifest for each rank."""
+    nbytes: int
+    """The size of a keyframe's tensors, or of a patch."""
+
+
+@dataclass(frozen=True)
+class Chain:
+    """A keyframe, then patches."""
+
+    links: tuple[Link, ...]
+    parent: str | None = None
+    """The id of the version whose weights the keyframe repeats. A replica that is behind it goes on with that
+    version's patches.
+    """
+
+    @classmethod
+    def of(cls, commit: Commit) -> Chain:
+        """Return the chain of a version. Raises ValueError if its commit has none."""
+        fields, nodes = JsonFields(commit.summary).fields("chain"), iter(commit.nodes)
+        rows = [JsonFields(row, "a link") for row in fields.sequence("links")]
+        ranks = fields.number("ranks")
+        if not rows or not ranks or ranks * len(rows) != len(commit.nodes):
+            raise ValueError("its chain does not fit its manifests")
+        parent = fields.optional_text("parent")
+        if parent is not None and not is_snapshot_id(parent):
+            raise ValueError("the parent of its chain is no id")
+        links = (
+            Link(row.hex("state", 16).hex(), tuple(islice(nodes, ranks)), row.number("bytes")) for row in rows
+        )
+        return cls(tuple(links), parent)
+
+    def encode(self) -> dict[str, Any]:
+        links = [{"state": link.state, "bytes": link.nbytes} for link in self.links]
+        return {"links": links, "ranks": len(self.links[0].nodes), "parent": self.parent}
+
+    @property
+    def nodes(self) -> list[NodeManifest]:
+        """The manifests as a commit names them: rank 0 has "k.0" in the keyframe, "p3.0" in patch 3."""
+        return [
+            replace(node, node=f"p{number}.{rank}" if number else f"k.{rank}")
+            for number, link in enumerate(self.links)
+            for rank, node in enumerate(link.nodes)
+        ]
+
+    @property
+    def keyframe_due(self) -> bool:
+        """Whether the patches weigh half of a keyframe, or are too many."""
+        keyframe, *patches = self.links
+        most = min(MAX_PATCHES, _MAX_MANIFESTS // len(keyframe.nodes))
+        return len(patches) >= most or 2 * sum(patch.nbytes for patch in patches) > keyframe.nbytes
+
+    def after(self, state: str) -> tuple[Link, ...] | None:
+        """Return the patches that lead from `state` to the end, or None if no link has that state."""
+        states = [link.state for link in self.links]
+        return self.links[states.index(state) + 1 :] if state in states else None

@@ -1,0 +1,221 @@
+"""Bringing a replica's copy of the weights to a version, by the patches it lacks or from a keyframe.
+
+A copy counts as a version only after the digest of each piece has matched the publisher's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Protocol
+
+import numpy as np
+
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.tensors.chain import Chain, Link
+from cw_snapshot.tensors.entries import Entry
+from cw_snapshot.tensors.errors import TensorsDamagedError
+from cw_snapshot.tensors.host_memory import require_memory
+from cw_snapshot.tensors.layout import ByteArray, Piece
+from cw_snapshot.tensors.patches import apply_patch, digest
+from cw_snapshot.tensors.series import Series
+from cw_snapshot.tensors.streams import THREADS, RankReader, parsing
+
+PATCH_MEMORY = 256 << 20
+"""The most bytes of patches that are fetched at once, unless one version's are more."""
+
+Arrays = Mapping[Piece, ByteArray]
+"""Whole tensors, with their bytes."""
+
+
+@dataclass(frozen=True)
+class WeightsVersion:
+    """Says which weights a copy holds."""
+
+    name: str
+    id: str
+    version: int | None
+    """The publisher's number. A checkpoint has none."""
+    state: str
+
+
+class WeightsCopy(Protocol):
+    """Where a replica keeps the weights: in memory or in a folder."""
+
+    def states(self) -> Sequence[str]:
+        """Return the states from which a change can begin, the cheapest first."""
+
+    def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
+        """Return the tensors if this is their state now."""
+
+    def begin(self, state: str | None, tensors: Sequence[Piece]) -> Arrays:
+        """Return tensors to change, with one of `states`, or with any content for None. Until `finish` they
+        count as no state.
+        """
+
+    def finish(self, version: WeightsVersion, files: Mapping[str, bytes]) -> None:
+        """Note what they are now."""
+
+
+class MemoryCopy:
+    """A `WeightsCopy` in this process's memory, which is changed in place."""
+
+    def __init__(self) -> None:
+        self._state: str | None = None
+        self._arrays: dict[Piece, ByteArray] = {}
+
+    def states(self) -> Sequence[str]:
+        return [self._state] if self._state else []
+
+    def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
+        return self._arrays if state == self._state and set(tensors) == self._arrays.keys() else None
+
+    def begin(self, state: str | None, tensors: Sequence[Piece]) -> Arrays:
+        self._state = None
+        if set(tensors) != self._arrays.keys():
+            self._arrays = {}
+            require_memory(sum(tensor.nbytes for tensor in tensors), "a copy of the weights")
+            self._arrays = {tensor: np.empty(tensor.nbytes, np.uint8) for tensor in tensors}
+        return self._arrays
+
+    def finish(self, version: WeightsVersion, files: Mapping[str, bytes]) -> None:
+        self._state = version.state
+
+
+class VersionReader:
+    """Reads one version of weights."""
+
+    def __init__(self, series: Series, commit: Commit) -> None:
+        self._series, self._commit, self._name = series, commit, f"{commit.job}/{commit.snapshot}"
+        with parsing(self._name):
+            self._chain = Chain.of(commit)
+            number = JsonFields(commit.summary).number("version")
+            self.version = WeightsVersion(commit.job, commit.snapshot, number, self._chain.links[-1].state)
+            self._last = Entry(series.repository, commit, self._chain.links[-1].nodes)
+            self.tensors = list(self._last.tensors.values())
+            aliases = JsonFields(JsonFields(self._last.metadata[0]).mapping("aliases"))
+            self.aliases = {name: aliases.text(name) for name in self._last.metadata[0]["aliases"]}
+            """For each tied tensor, the name under which it is stored."""
+            if not set(self.aliases.values()) <= self._last.tensors.keys():
+                raise ValueError("a tensor is tied to one that it does not have")
+
+    def update(self, copy: WeightsCopy) -> None:
+        """Make the copy hold this version.
+
+        :raises TensorsDamagedError: not even the keyframe and its patches give the publisher's digests.
+        """
+        if (arrays := copy.holding(self.version.state, self.tensors)) is not None:
+            with suppress(TensorsDamagedError):
+                return self._check(arrays)
+        elif route := self._route(copy.states()):
+            state, patches = route
+            try:
+                return self._build(copy, state, patches)
+            except TensorsDamagedError:
+                pass  # the copy was not what it seemed
+            except IntegrityError:
+                if set(patches) <= set(self._chain.links):
+                    raise  # the way from the keyframe has the same patches
+        return self._build(copy, None, self._chain.links[1:])
+
+    def _route(self, states: Sequence[str]) -> tuple[str, Sequence[Link]] | None:
+        for state in states:
+            if (patches := self._chain.after(state)) is not None:
+                return state, patches
+            if self._parent and (patches := self._parent.after(state)) is not None:
+                return state, patches + self._chain.links[1:]
+        return None
+
+    @cached_property
+    def _parent(self) -> Chain | None:
+        with suppress(SnapshotNotFoundError, IntegrityError, ValueError):
+            if self._chain.parent:
+                return Chain.of(self._series.read(self._chain.parent))
+        return None
+
+    def _build(self, copy: WeightsCopy, state: str | None, patches: Sequence[Link]) -> None:
+        batches = _batches(patches)
+        # Before the copy is touched, so that a store which does not answer costs no keyframe later.
+        fetched = self._fetch(next(batches))
+        arrays, files = copy.begin(state, self.tensors), {}
+        if state is None:
+            keyframe = self._entry(self._chain.links[0])
+            keyframe.read(arrays)
+            files = keyframe.ranks[0].files()
+        for batch in batches:
+            self._patch(arrays, fetched)
+            fetched = self._fetch(batch)
+        self._check(arrays, fetched)
+        copy.finish(self.version, files)
+
+    def _entry(self, link: Link) -> Entry:
+        if link == self._chain.links[-1]:
+            return self._last
+        entry = Entry(self._series.repository, self._commit, link.nodes)
+        if set(entry.pieces) != set(self._last.pieces):
+            raise TensorsDamagedError(entry=self._name, what="the links of its chain have different tensors")
+        return entry
+
+    def _fetch(self, links: Sequence[Link]) -> dict[Piece, list[ByteArray]]:
+        """Return each piece's patches, in their order."""
+
+        def read(rank: RankReader) -> dict[Piece, ByteArray]:
+            data = np.empty(max((at + size for at, size in rank.places.values()), default=0), np.uint8)
+            rank.read([(0, data)], threads=1)
+            return {piece: data[at : at + size] for piece, (at, size) in rank.places.items()}
+
+        if (nbytes := sum(link.nbytes for link in links)) > PATCH_MEMORY:
+            require_memory(nbytes, "a patch of the weights")
+        patches: dict[Piece, list[ByteArray]] = {}
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            ranks = [rank for entry in pool.map(self._entry, links) for rank in entry.ranks]
+            for found in pool.map(read, ranks):
+                for piece, patch in found.items():
+                    patches.setdefault(piece, []).append(patch)
+        return patches
+
+    def _patch(self, arrays: Arrays, patches: Mapping[Piece, Sequence[ByteArray]]) -> None:
+        with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
+            list(pool.map(partial(_patch_piece, arrays), patches, patches.values()))
+
+    def _check(self, arrays: Arrays, patches: Mapping[Piece, Sequence[ByteArray]] | None = None) -> None:
+        """Compare each piece's digest. Its last patches are applied just before, while the CPU caches it."""
+
+        def check(piece: Piece, expected: object) -> None:
+            if digest(_patch_piece(arrays, piece, patches.get(piece, ()) if patches else ())) != expected:
+                raise ValueError(f"the digest of {piece.name[:200]!r} is not the publisher's")
+
+        with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
+            digests = [
+                one for values in self._last.metadata for one in JsonFields(values).sequence("digests")
+            ]
+            if len(digests) != len(self._last.pieces):
+                raise ValueError("it has not one digest for each piece")
+            list(pool.map(check, self._last.pieces, digests))
+
+
+def _batches(links: Sequence[Link]) -> Iterator[Sequence[Link]]:
+    batch: list[Link] = []
+    for link in links:
+        if batch and link.nbytes + sum(other.nbytes for other in batch) > PATCH_MEMORY:
+            yield batch
+            batch = []
+        batch.append(link)
+    yield batch
+
+
+def _patch_piece(arrays: Arrays, piece: Piece, patches: Sequence[ByteArray]) -> ByteArray:
+    """Apply a piece's patches within its whole tensor, and return the piece's bytes."""
+    box = piece.whole.view(arrays[piece.whole], piece)
+    data = np.ascontiguousarray(box).reshape(-1)
+    for patch in patches:
+        apply_patch(data, patch, piece.width)
+    if patches and not box.flags.c_contiguous:
+        box[...] = data.reshape(box.shape)
+    return data

@@ -1,0 +1,95 @@
+"""What a `Follower` and `cw-snapshot weights follow` share: finding a version, and staging it in one copy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
+from cw_snapshot.storage.errors import SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.tensors.folder import FolderCopy
+from cw_snapshot.tensors.following import Arrays, MemoryCopy, VersionReader, WeightsVersion
+from cw_snapshot.tensors.series import LATEST, Series
+
+
+@dataclass(frozen=True)
+class StagedWeights:
+    """A version whose digests have matched."""
+
+    version: WeightsVersion
+    arrays: Arrays
+    aliases: Mapping[str, str]
+    """For each tied tensor, the name under which `arrays` has it."""
+
+
+class Replica:
+    """Follows the weights of a series, in a folder or else in memory. For one thread at a time.
+
+    In memory, `stage` overwrites the arrays that it has returned before. Those of a folder stay as they are.
+    """
+
+    def __init__(self, series: Series, folder: FolderCopy | None = None) -> None:
+        self._series, self._folder = series, folder
+        self._copy = folder or MemoryCopy()
+
+    def stage(self, which: str = LATEST) -> StagedWeights:
+        """Fetch a version. `which` is as for `Series.find`."""
+        with self._locked():
+            return self._stage(self._series.find(which))
+
+    def stage_other_than(self, id_: str | None) -> StagedWeights | None:
+        """Fetch the newest version, unless there is none or it has this id. That answer takes one request."""
+        # Looking within the lock keeps a process from putting an older version over another's newer one.
+        with self._locked():
+            for newest in self._series.ids()[-1:]:
+                if newest != id_:
+                    with suppress(SnapshotNotFoundError):  # deleted since the listing
+                        return self._stage(self._series.read(newest))
+        return None
+
+    def is_intact(self, staged: StagedWeights) -> bool:
+        """Return whether the arrays still hold that version."""
+        return self._folder is not None or staged.version.state in self._copy.states()
+
+    def _locked(self) -> AbstractContextManager[None]:
+        return self._folder.locked() if self._folder else nullcontext()
+
+    def _stage(self, commit: Commit) -> StagedWeights:
+        require_kind(commit, EntryKind.WEIGHTS)
+        reader = VersionReader(self._series, commit)
+        reader.update(self._copy)
+        arrays = self._copy.holding(reader.version.state, reader.tensors)
+        assert arrays is not None
+        return StagedWeights(reader.version, arrays, reader.aliases)
+
+
+def export_checkpoint(
+    series: Series, commit: Commit, folder: FolderCopy, prefix: str | None
+) -> WeightsVersion:
+    """Write the tensors of a checkpoint whose names begin with `prefix` into a folder, without the prefix.
+
+    Nothing in a checkpoint says which tensors are the model's, and transformers only warns of wrong names. So
+    the caller must say it.
+    """
+    entry = series.open(commit)
+    stem = prefix.removesuffix(".") + "." if prefix else ""
+    chosen = {
+        replace(tensor, name=name.removeprefix(stem)): tensor
+        for name, tensor in entry.tensors.items()
+        if name.startswith(stem)
+    }
+    if prefix is None or not chosen:
+        keys = ", ".join(sorted({name.partition(".")[0][:80] for name in entry.tensors})[:10])
+        raise UsageError(
+            what=f"{entry.name} is a checkpoint with tensors under these keys: {keys}. Name the model's with "
+            "--prefix KEY, or give --prefix '' for all"
+        )
+    version = WeightsVersion(commit.job, commit.snapshot, None, "checkpoint")
+    with folder.locked():
+        arrays = folder.begin(None, list(chosen))
+        entry.read({chosen[tensor]: data for tensor, data in arrays.items()})
+        folder.finish(version, {})
+    return version
