@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import urlsplit
 
 import boto3
-from botocore.awsrequest import AWSConnection, AWSHTTPSConnection, AWSHTTPSConnectionPool
+from botocore.awsrequest import (
+    AWSHTTPConnection,
+    AWSHTTPConnectionPool,
+    AWSHTTPSConnection,
+    AWSHTTPSConnectionPool,
+)
 from botocore.config import Config
 
 from cw_snapshot.storage.backends.s3_address import S3Address
@@ -77,12 +82,32 @@ class S3Clients:
         )
         client.meta.events.register("before-call.s3.HeadBucket", _follow_no_redirect)
         with suppress(AttributeError):  # botocore has no option for it; another version may be slower
-            client._endpoint.http_session._pool_classes_by_scheme["https"] = _TlsPool  # type: ignore[attr-defined]
+            pools = client._endpoint.http_session._pool_classes_by_scheme  # type: ignore[attr-defined]
+            pools.update(http=_PlainPool, https=_TlsPool)  # this client's own: the process may have others
         return client
+
+
+def _skip_headers(_: object, answer: BinaryIO) -> None:
+    """Read and discard the headers of an HTTP "100 Continue" response. This replaces botocore's own loop
+    (1.45), which spins forever if the connection ends.
+    """
+    while (line := answer.readline()) != b"\r\n":
+        if not line:
+            raise ConnectionAbortedError("the answer broke off")
+
+
+class _PlainConnection(AWSHTTPConnection):
+    _consume_headers = _skip_headers
+
+
+class _PlainPool(AWSHTTPConnectionPool):
+    ConnectionCls = _PlainConnection
 
 
 class _TlsConnection(AWSHTTPSConnection):
     """botocore's connection, which hands whole bodies to a `BulkTlsSocket`."""
+
+    _consume_headers = _skip_headers
 
     def connect(self) -> None:
         if self.ssl_context is not None:
@@ -103,15 +128,3 @@ def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:
     too, it recurses until the stack overflows (S3RegionRedirectorv2.get_bucket_region).
     """
     context.setdefault("s3_redirect", {})["redirected"] = True
-
-
-def _skip_headers(_: object, answer: BinaryIO) -> None:
-    """Read and discard the headers of an HTTP "100 Continue" response. This replaces botocore's own loop
-    (1.45), which spins forever if the connection ends.
-    """
-    while (line := answer.readline()) != b"\r\n":
-        if not line:
-            raise ConnectionAbortedError("the answer broke off")
-
-
-AWSConnection._consume_headers = _skip_headers  # type: ignore[attr-defined]
