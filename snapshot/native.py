@@ -5,9 +5,9 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-import sysconfig
 from pathlib import Path
 
+from cw_snapshot._system.native_folder import installed_native_folder
 from cw_snapshot.errors import NativePartsMissingError
 
 
@@ -16,8 +16,7 @@ def native_dir() -> Path:
     sanitizer builds.
     """
     override = os.environ.get("CW_SNAPSHOT_NATIVE_DIR")
-    installed = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native")
-    folder = Path(override).expanduser() if override else installed
+    folder = Path(override).expanduser() if override else installed_native_folder()
     if not (folder / "cw-init").is_file():
         raise NativePartsMissingError(folder=folder)
     return folder
@@ -25,7 +24,7 @@ def native_dir() -> Path:
 
 def load_storage_library() -> ctypes.CDLL:
     """Load libcwstorage.so, which has a migration's inner loop too. It is always the installed one."""
-    folder = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native")
+    folder = installed_native_folder()
     try:
         return ctypes.CDLL(str(folder / "libcwstorage.so"))
     except OSError as error:

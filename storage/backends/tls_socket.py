@@ -14,13 +14,13 @@ import os
 import select
 import ssl
 import sys
-import sysconfig
 import weakref
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+from cw_snapshot._system.native_folder import installed_native_folder
 
 _LARGE = 256 << 10
 """The least bytes for the loop in C. It exceeds the buffer of `socket.makefile`, whose reads must return what
@@ -41,7 +41,7 @@ class _SocketFields(ctypes.Structure):
 @cache
 def _libraries() -> tuple[ctypes.CDLL, ctypes.CDLL] | None:
     """Load our loop, and the OpenSSL that `ssl` uses. Return None if either is out of reach."""
-    path = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native", "libcwstorage.so")
+    path = installed_native_folder() / "libcwstorage.so"
     try:
         ours, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)
         pointer, number = ctypes.c_void_p, ctypes.c_int

@@ -5,13 +5,13 @@ from __future__ import annotations
 import ctypes
 import importlib.util
 import os
-import sysconfig
 import threading
 from pathlib import Path
 
 import numpy as np
 from blake3 import blake3
 
+from cw_snapshot._system.native_folder import installed_native_folder
 from cw_snapshot.errors import NativePartsMissingError
 from cw_snapshot.storage.encryption.cipher import KEY_SIZE, PackCipher
 from cw_snapshot.storage.errors import LibcryptoMissingError
@@ -31,7 +31,7 @@ _hash_callback = _HASH(_hash_in_python)
 
 def load(file: Path | None = None) -> ctypes.CDLL:
     """Load libcwstorage.so, which also brings in libzstd. By default it is the installed one."""
-    file = file or Path(sysconfig.get_path("platlib"), "cw_snapshot", "native", "libcwstorage.so")
+    file = file or installed_native_folder() / "libcwstorage.so"
     try:
         library = ctypes.CDLL(str(file))
     except OSError as error:
