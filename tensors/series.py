@@ -214,11 +214,13 @@ class Series:
                 return commit
 
     def expire(self, ids: Sequence[str], keep_last: int | None) -> None:
-        """Delete all but the last `keep_last` of these entries, unless they are pinned or our credentials may
-        not delete. A prune frees their space.
-        """
+        """Delete all but the last `keep_last` of these entries."""
+        self.delete(ids[:-keep_last] if keep_last else ())
+
+    def delete(self, ids: Sequence[str]) -> None:
+        """Delete entries, unless they are pinned or our credentials may not. A prune frees their space."""
         with suppress(StoreNotPermittedError):
-            for id_ in ids[:-keep_last] if keep_last else ():
+            for id_ in ids:
                 ref = SnapshotRef(self.name, id_)
                 if not pins.is_pinned(self.repository, ref):
                     with suppress(SnapshotNotFoundError):

@@ -1,0 +1,294 @@
+"""Lightning's checkpoints in a repository (docs/guides/checkpoints.md#lightning).
+
+Lightning looks at the file system to number its checkpoints and to find the last one. So each checkpoint
+leaves a small file at its path, with the id of its entry, once that is durable.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from copy import copy
+from functools import cached_property, reduce
+from operator import getitem
+from pathlib import PurePath
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.pytorch.plugins.io import CheckpointIO, TorchCheckpointIO
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.checkpoint import state_dict as sharded
+from torch.distributed.checkpoint._async_thread_executor import _ThreadBasedAsyncCheckpointExecutor
+from torch.distributed.tensor import DTensor
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.tensors.series import RepositoryLike, Series
+from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._values import encode_value
+
+__all__ = ["RepositoryCheckpointIO", "RepositoryModelParallelStrategy"]
+
+_FilePath = str | os.PathLike[str]
+_Place = tuple[Any, ...]
+"""The keys and indexes that lead to a tensor."""
+
+_POINTER_SCHEMA = "cw-snapshot/lightning/1"
+_POINTER_START = json.dumps({"schema": _POINTER_SCHEMA})[:-1].encode()
+_OUTLINE = "lightning"
+"""The key of all that is no tensor. It is one value, since DCP drops empty dicts and makes all keys text."""
+
+
+class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
+    """Saves a Trainer's checkpoints under `name`, in the background: `Trainer(plugins=[checkpoints])`.
+
+    The arguments are a `Writer`'s. `ModelCheckpoint` decides when to save and what to keep.
+    """
+
+    def __init__(
+        self,
+        repository: RepositoryLike,
+        name: str,
+        *,
+        defer: bool = True,
+        key_file: _FilePath | None = None,
+        passphrase: str | None = None,
+    ) -> None:
+        super().__init__()
+        self._repository, self._name, self._defer = repository, name, defer
+        self._key_file, self._passphrase = key_file, passphrase
+        self._pending: list[Future[None]] = []
+        self._saving: Future[Any] | None = None
+        # A wrong address or key fails now, and optimizers are noted from their first step.
+        Writer(self._series.repository, name)
+
+    def latest(self) -> str | None:
+        """Return the id of the newest checkpoint, for `ckpt_path`. None if there is none."""
+        self.teardown()
+        found: str | None = Reader(self._series.repository, self._name).find()
+        return found
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the connections: `ddp_spawn` sends the Trainer to new processes."""
+        self.teardown()
+        return {key: value for key, value in vars(self).items() if key != "_series"}
+
+    # --- called by Lightning ------------------------------------------------------------------
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], path: _FilePath, storage_options: Any = None
+    ) -> None:
+        self._save(checkpoint, path, storage_options, group=None)
+
+    def load_checkpoint(
+        self, path: _FilePath, map_location: Any = None, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        """Load into host memory. `path` is a checkpoint's path, file name or id, or Lightning's own file."""
+        checkpoint = self._load(path, shards={}, group=None)
+        if checkpoint is None:
+            checkpoint = TorchCheckpointIO().load_checkpoint(path, weights_only=weights_only is not False)
+        return checkpoint
+
+    def remove_checkpoint(self, path: _FilePath) -> None:
+        """Remove a checkpoint once the save that replaces it has succeeded."""
+        if self._saving:
+            self._pending.append(self._files.submit(self._remove, os.fspath(path), self._saving))
+        else:
+            self._remove(os.fspath(path), None)
+
+    def teardown(self) -> None:
+        """Wait for saves and removals, and raise their failure."""
+        pending, self._pending, self._saving = self._pending, [], None
+        if files := self.__dict__.pop("_files", None):  # a fork would not have its thread
+            files.shutdown()
+        for one in pending:
+            one.result()
+        Writer(self._series.repository, self._name).wait()
+
+    # --- private ------------------------------------------------------------------------------
+
+    @cached_property
+    def _series(self) -> Series:
+        keys: dict[str, Any] = {"key_file": self._key_file, "passphrase": self._passphrase}
+        return Series(self._repository, self._name, EntryKind.CHECKPOINT, **keys)
+
+    @cached_property
+    def _files(self) -> ThreadPoolExecutor:
+        """One thread, so that files are written and removed in the order of Lightning's calls."""
+        return ThreadPoolExecutor(1, "cw-snapshot lightning")
+
+    def _save(self, checkpoint: dict[str, Any], path: _FilePath, storage_options: Any, group: Any) -> None:
+        """Save together with the other ranks of `group`, or alone if that is None."""
+        if storage_options is not None:
+            raise UsageError(what="A checkpoint in a repository takes no storage_options: leave them out.")
+        self.teardown()
+        first = group is None or group.rank() == 0
+        outline, tensors = _take_apart(checkpoint)
+        state: dict[str, Any] = {name: tensor for name, (_, tensor) in tensors.items()}
+        if first:
+            places = {name: place for name, (place, _) in tensors.items()}
+            state[_OUTLINE] = (outline, places, getattr(checkpoint.get("state_dict"), "_metadata", None))
+        defer = self._defer and not _averages_weights(checkpoint)
+        writer = Writer(self._series.repository, self._name, defer=defer)
+        # What `dcp.async_save` does. That refuses a default group with only NCCL, even with `no_dist`.
+        self._saving = saving = _ThreadBasedAsyncCheckpointExecutor().execute_save(
+            writer.stage(state),
+            storage_writer=writer,
+            checkpoint_id=PurePath(path).name,
+            process_group=group,
+            no_dist=group is None,
+        )
+        if first:
+            self._pending.append(self._files.submit(self._point, os.fspath(path), saving))
+
+    def _load(self, path: _FilePath, shards: Mapping[str, Any], group: Any) -> dict[str, Any] | None:
+        """Return the checkpoint, with the DTensors of `shards` filled in place. None for Lightning's own."""
+        self.teardown()
+        path = os.fspath(path)
+        ref = _read_pointer(path)
+        if ref is None and get_filesystem(path).exists(path):
+            return None
+        reader = Reader(self._series.repository, ref.job if ref else self._name)
+        reader.reset(ref.snapshot if ref else path)
+        stored = reader.read_metadata()
+        if _OUTLINE not in stored.state_dict_metadata:
+            raise UsageError(what=f"{path} was not saved by Lightning: load it with dcp.load and a Reader.")
+        state: dict[str, Any] = {
+            name: shards[name] if name in shards else _empty(about)
+            for name, about in stored.state_dict_metadata.items()
+        }
+        which = stored.storage_meta.save_id
+        dcp.load(
+            state, storage_reader=reader, checkpoint_id=which, process_group=group, no_dist=group is None
+        )
+        outline, places, module_versions = state[_OUTLINE]
+        checkpoint: dict[str, Any] = outline
+        for name, (*way, last) in places.items():
+            reduce(getitem, way, checkpoint)[last] = state[name]
+        if module_versions is not None:
+            checkpoint["state_dict"]._metadata = module_versions
+        return checkpoint
+
+    def _point(self, path: str, saving: Future[Any]) -> None:
+        """Make `path` name the new checkpoint, and delete the one that it named before."""
+        if saving.exception():  # the Writer raises it
+            return
+        files, before, part = get_filesystem(path), _read_pointer(path), f"{path}.part"
+        pointer = {"schema": _POINTER_SCHEMA, "name": self._name, "id": saving.result().storage_meta.save_id}
+        files.makedirs(files._parent(path), exist_ok=True)
+        files.pipe_file(part, json.dumps(pointer).encode() + b"\n")
+        files.mv(part, path)
+        self._delete(before)
+
+    def _remove(self, path: str, replacement: Future[Any] | None) -> None:
+        if replacement is None or not replacement.exception():
+            ref = _read_pointer(path)
+            TorchCheckpointIO().remove_checkpoint(path)
+            self._delete(ref)
+
+    def _delete(self, ref: SnapshotRef | None) -> None:
+        if ref and ref.job == self._name:
+            self._series.delete([ref.snapshot])
+
+
+class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[misc]
+    """`ModelParallelStrategy` (FSDP2, tensor parallelism), where each rank saves and loads only its shards.
+
+    Lightning's own class would pass over a `CheckpointIO`. The other arguments are that class's.
+    """
+
+    def __init__(self, checkpoints: RepositoryCheckpointIO, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self.checkpoint_io = checkpoints
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        # The saves' collectives run beside the training's, so they need a group of their own.
+        self._saves_group = torch.distributed.new_group(backend="gloo", timeout=self._timeout)
+
+    def lightning_module_state_dict(self) -> Any:
+        """Return the shards themselves. Lightning would stop the training to copy them to the host."""
+        return sharded.get_model_state_dict(self.model)
+
+    def optimizer_state(self, optimizer: Any) -> Any:
+        return sharded.get_optimizer_state_dict(self.model, getattr(optimizer, "_optimizer", optimizer))
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: _FilePath, storage_options: Any = None
+    ) -> None:
+        self.checkpoint_io._save(checkpoint, self.broadcast(filepath), storage_options, self._saves_group)
+
+    def load_checkpoint(self, checkpoint_path: _FilePath, weights_only: bool | None = None) -> Any:
+        path = self.broadcast(checkpoint_path)
+        optimizers = self.optimizers if self.lightning_module.trainer.state.fn == "fit" else []
+        own = {
+            "state_dict": self.lightning_module_state_dict(),
+            "optimizer_states": [self.optimizer_state(one) for one in optimizers],
+        }
+        shards = {name: one for name, (_, one) in _take_apart(own)[1].items() if isinstance(one, DTensor)}
+        checkpoint = self.checkpoint_io._load(path, shards, self._saves_group)
+        if checkpoint is None:
+            return super().load_checkpoint(path, weights_only=weights_only is not False)
+        options = sharded.StateDictOptions(strict=self.lightning_module.strict_loading)
+        sharded.set_model_state_dict(self.model, checkpoint.pop("state_dict"), options=options)
+        if optimizers:
+            for optimizer, state in zip(optimizers, checkpoint.pop("optimizer_states"), strict=True):
+                sharded.set_optimizer_state_dict(self.model, optimizer, state)
+        return checkpoint
+
+    def teardown(self) -> None:
+        self.checkpoint_io.teardown()
+        super().teardown()
+
+
+def _take_apart(checkpoint: Mapping[str, Any]) -> tuple[Any, dict[str, tuple[_Place, torch.Tensor]]]:
+    """Return a copy that has None for each tensor, and the tensors by name."""
+    tensors: dict[str, tuple[_Place, torch.Tensor]] = {}
+
+    def outline(value: Any, place: _Place) -> Any:
+        name = ".".join(map(str, place))
+        if isinstance(value, torch.Tensor):
+            tensors[f"{name} ({len(tensors)})" if name in tensors or name == _OUTLINE else name] = (
+                place,
+                value,
+            )
+            return None
+        if type(value) is list:
+            return [outline(one, (*place, at)) for at, one in enumerate(value)]
+        if isinstance(value, Mapping):
+            # Others, such as Lightning's AttributeDict, become plain dicts.
+            fields: Any = copy(value) if type(value) in (OrderedDict, Counter, defaultdict) else {}
+            for key, one in value.items():
+                fields[key] = outline(one, (*place, key))
+            return fields
+        encode_value(name, value)  # here a refusal can name the key
+        return value
+
+    return outline(checkpoint, ()), tensors
+
+
+def _averages_weights(checkpoint: Mapping[str, Any]) -> bool:
+    """Tell whether a callback overwrites the parameters between optimizer steps."""
+    callbacks = checkpoint.get("callbacks", {})
+    return "current_model_state" in checkpoint or any("WeightAveraging" in str(key) for key in callbacks)
+
+
+def _empty(about: Any) -> torch.Tensor | None:
+    if not isinstance(about, dcp.TensorStorageMetadata):
+        return None
+    return torch.empty(about.size, dtype=about.properties.dtype, device="cpu")
+
+
+def _read_pointer(path: str) -> SnapshotRef | None:
+    """Return the checkpoint that the file names. None if there is no such file, or it is Lightning's own."""
+    files = get_filesystem(path)
+    if not files.isfile(path) or files.cat_file(path, 0, len(_POINTER_START)) != _POINTER_START:
+        return None
+    pointer = json.loads(files.cat_file(path))
+    return SnapshotRef(pointer["name"], pointer["id"])

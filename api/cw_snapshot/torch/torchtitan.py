@@ -1,0 +1,113 @@
+"""torchtitan's checkpoints in a repository (docs/guides/checkpoints.md#torchtitan).
+
+torchtitan takes no storage writer, so this overrides the methods that choose the storage. It is written for
+torchtitan 0.4.
+"""
+
+from __future__ import annotations
+
+import logging
+from copy import copy
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torchtitan.components.checkpointer import EMA, MODEL, AsyncMode, CheckpointManager
+
+from cw_snapshot.storage.catalog import pins
+from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.tensors.errors import NoEntryError
+from cw_snapshot.tensors.series import LATEST, Series
+from cw_snapshot.torch._checkpoints import Reader, Writer
+
+__all__ = ["RepositoryCheckpointManager"]
+
+_SEED = "step-0"
+"""torchtitan's seed checkpoint, which has only the model."""
+
+_log = logging.getLogger("cw_snapshot")
+
+
+class _PinningWriter(Writer):
+    """Pins what it saves, so that no retention deletes it."""
+
+    def finish(self, metadata: Any, results: list[list[Any]]) -> None:
+        super().finish(metadata, results)
+        pins.pin(self._series.repository, SnapshotRef(self._series.name, metadata.storage_meta.save_id))
+
+
+class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
+    """torchtitan's checkpointer with a repository in place of its folder. Labels are `step-N`.
+
+    What the repository lacks is looked for as torchtitan does: in `folder`, then at `initial_load_path`.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):  # type: ignore[misc]
+        repository: str
+        """A directory or URL, as for `--repository`."""
+        name: str
+        """The name of this run's checkpoints there."""
+        async_mode: str = "async"
+        """With "disabled" the training waits for each save. The two other modes are the same here."""
+        defer: bool = True
+        """As for a `Writer`."""
+        key_file: str | None = None
+        """Opens an encrypted repository. The default is the commands' variables. There is no field for a
+        passphrase, since torchtitan logs its configuration.
+        """
+
+    def __init__(self, config: Config, **components: Any) -> None:
+        self._series = Series(config.repository, config.name, EntryKind.CHECKPOINT, key_file=config.key_file)
+        self._keep_last: int | None = config.keep_latest_k or None
+        self._defer = config.defer
+        own = copy(config)
+        # The Writer has pinned buffers and retention of its own, and nothing in the folder is ours to delete.
+        own.async_mode = "disabled" if config.async_mode == "disabled" else "async"
+        own.keep_latest_k = 0
+        super().__init__(own, **components)
+        self._writer(exempt=False)  # from now on, optimizers are noted at their steps
+
+    def load(self, step: int = -1) -> bool:
+        """Load `step`. The default is the one saved last, which after a rollback is not the highest."""
+        self.maybe_wait_for_saving()
+        try:
+            commit = self._series.find(LATEST if step == -1 else f"step-{step}")
+        except NoEntryError:
+            if step != -1 and not self._storage.isdir(self._create_checkpoint_id(step)):
+                raise
+            return bool(super().load(step))
+        label = commit.summary.get("label")
+        _log.info("Loading the checkpoint %s/%s (%s).", commit.job, commit.snapshot, label)
+        states = self._states_to_load(model_only=label == _SEED)
+        with torch.no_grad():
+            flat = self._flattened_model_states_sd(states)
+            reader = Reader(self._series.repository, self._series.name)
+            dcp.load(flat, storage_reader=reader, checkpoint_id=commit.snapshot)
+            states[MODEL].load_state_dict(flat)
+            if EMA in self.states and EMA not in states:
+                self.states[EMA].load_state_dict({})  # starts it anew from the loaded weights
+        return True
+
+    def dcp_save(
+        self,
+        state_dict: dict[str, Any],
+        checkpoint_id: str,
+        async_mode: Any,
+        enable_garbage_collection: bool = False,
+        to_hf: bool = False,
+    ) -> Any:
+        if to_hf:
+            return super().dcp_save(state_dict, checkpoint_id, async_mode, enable_garbage_collection, to_hf)
+        label = checkpoint_id.rpartition("/")[2]
+        writer = self._writer(self._is_purge_exempt(self._parse_step(label)))
+        if async_mode == AsyncMode.DISABLED:
+            dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
+            return None
+        return dcp.async_save(state_dict, storage_writer=writer, checkpoint_id=label, process_group=self.pg)
+
+    def _writer(self, exempt: bool) -> Writer:
+        kind = _PinningWriter if exempt else Writer
+        return kind(self._series.repository, self._series.name, keep_last=self._keep_last, defer=self._defer)
