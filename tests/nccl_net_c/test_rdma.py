@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from examples.cwsnap_net import REMOTE_ERROR, NetError, until
-from tests.nccl_net_c.ranks import Cluster, Connection, Rank
+from tests.nccl_net_c.ranks import Cluster, Connection, Rank, Transfer
 from tests.rdma_fabric import Fabric
 
 SLOTS = 64
@@ -240,14 +240,33 @@ def test_every_immediate_finds_a_receive(cluster: Cluster, fabric: Fabric, queue
     assert fabric.get("*", "missing_receives") == 0
 
 
-def test_a_late_grant_does_not_replace_a_newer_one(cluster: Cluster, fabric: Fabric) -> None:
-    """The sender's fence. Without it the sender would wait for ever for the grant that was overwritten."""
-    connection = at_home(cluster, **PATIENT)
-    fabric.set(f"b/{HOME}", tx_delay_ms=LATE_MS)
-    received = connection.receive(100)
-    holds(lambda: fabric.get("a/*", "delayed") or fabric.get("a/*", "rx_bytes"))
+def overtaken_grant(cluster: Cluster, late_ms: int = LATE_MS) -> tuple[Connection, Transfer]:
+    """Begin a receive whose grant over the old path reaches the sender after that over the new one."""
+    fabric, connection = cluster.fabric, at_home(cluster, **PATIENT)
+
+    def granted() -> Transfer:
+        before, received = fabric.get("a/*", "rx_bytes"), connection.receive(100)
+        holds(lambda: fabric.get("a/*", "delayed") or fabric.get("a/*", "rx_bytes") > before)
+        return received
+
+    first = granted()
+    fabric.set(f"b/{HOME}", tx_delay_ms=late_ms)
+    second = granted()
     fabric.set(f"b/{HOME}", down=1)
-    holds(lambda: rails(connection) in AWAY and not fabric.get("a/*", "delayed"))
+    holds(lambda: rails(connection) in AWAY)
+    connection.check(first, connection.send(content(100)), content(100))  # so the new grants have come
+    in_order = fabric.get("a/*", "delayed")
+    holds(lambda: not fabric.get("a/*", "delayed"))
+    if in_order:
+        return connection, second
+    connection.close()  # the machine has stalled for longer than the delay
+    fabric.mend()
+    return overtaken_grant(cluster, 2 * late_ms)
+
+
+def test_a_late_grant_does_not_replace_a_newer_one(cluster: Cluster) -> None:
+    """The sender's fence. Without it the sender would wait for ever for the grant that was overwritten."""
+    connection, received = overtaken_grant(cluster)
     connection.check(received, connection.send(content(100)), content(100))
 
 

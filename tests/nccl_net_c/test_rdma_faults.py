@@ -13,8 +13,11 @@ import pytest
 from cw_snapshot.snapshot.native import net_plugin
 from tests.build import compile_cc
 from tests.engine import eventually
+from tests.nccl_net_c.ranks import Cluster
 from tests.nccl_net_c.rdma_faults import KINDS, RECEIVER, TrafficEndedError, storm, stream
-from tests.nccl_net_c.test_traffic import HERE, SOURCES, build
+from tests.nccl_net_c.test_rdma import overtaken_grant
+from tests.nccl_net_c.test_traffic import HERE, SOURCES
+from tests.rdma_fabric import Fabric
 from tests.shared import shared
 
 QUEUE_PAIRS, ADAPTIVE = "NCCL_IB_QPS_PER_CONNECTION", "NCCL_IB_ADAPTIVE_ROUTING"
@@ -122,7 +125,7 @@ PATCHES = [
 
 @pytest.fixture(scope="session")
 @shared
-def mutant(tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
+def mutant(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A patched copy of the plugin, which leaves out the step that the variable WITHOUT names."""
     folder = tmp_path_factory.mktemp("mutant")
     sources = shutil.copytree(SOURCES, folder / "sources")
@@ -130,7 +133,8 @@ def mutant(tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
         text = (sources / "rdma" / name).read_text()
         assert text.count(piece) == 1, f"{name} has changed: adapt PATCHES"
         (sources / "rdma" / name).write_text(WITHOUT + text.replace(piece, patched.replace("@", piece)))
-    return [build(folder, "-O0", sources=sources), "self"]
+    files = [*sorted(sources.glob("*.cc")), *sorted(sources.glob("rdma/*.cc"))]
+    return compile_cc(files, folder / "plugin.so", "-O0", "-shared", "-fPIC", "-Wl,-z,nodelete", "-lpthread")
 
 
 @pytest.mark.parametrize(
@@ -138,25 +142,57 @@ def mutant(tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
     [
         # A delayed packet of the old path lands in a buffer that was given back, or that has a later message.
         ("the receiver's fence", "traffic: (late|wrong): "),
-        # A delayed grant of the old path replaces a newer one, for which the sender then waits for ever.
-        ("the sender's fence", "traffic: timeout: (room for a send|a send|a receive)"),
         # The sender wants to replay what has arrived, and waits for ever for its grant.
         ("the question", "traffic: timeout: (room for a send|a send|a receive)"),
     ],
-    ids=["receiver's fence", "sender's fence", "question"],
+    ids=["receiver's fence", "question"],
 )
 def test_it_fails_without(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: list[str | Path], step: str, failure: str
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    installed: list[Path],
+    mutant: Path,
+    step: str,
+    failure: str,
 ) -> None:
     monkeypatch.setenv("WITHOUT", step)
     patience = ["wait=3"] if "timeout" in failure else []
     with pytest.raises(TrafficEndedError, match=failure):
-        survives(tmp_path, mutant, "roce", 0, 2000, *patience)  # rarely more than 300 are needed
+        survives(tmp_path, [installed[0], mutant], "roce", 0, 2000, *patience)  # 300 mostly suffice
+
+
+@pytest.mark.parametrize("step", ["the sender's fence", "nothing"])
+def test_a_late_grant_is_fatal_only_without_the_senders_fence(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: Path, step: str
+) -> None:
+    """It replaces a newer one, for which the sender then waits for ever. The order of events is forced,
+    since random faults may miss it: the newer grant must still be unread, and the next switch mends it.
+    """
+    monkeypatch.setenv("WITHOUT", step)
+    monkeypatch.setenv("TEST_NET_PLUGIN", str(mutant))
+    with Cluster(Fabric(tmp_path / "fabric")) as cluster:
+        connection, received = overtaken_grant(cluster)
+        if step == "nothing":
+            connection.check(received, connection.send(b"data"), b"data")
+        else:
+            sender, sending = connection.sender, connection.sending
+            address = sender.put(sending, b"data")
+            assert not any(sender.isend(sending, address, 4, 0) for _ in range(1000))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_random_faults_find_a_missing_senders_fence(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, installed: list[Path], mutant: Path
+) -> None:
+    monkeypatch.setenv("WITHOUT", "the sender's fence")
+    with pytest.raises(TrafficEndedError, match=r"traffic: timeout: (room for a send|a send|a receive)"):
+        survives(tmp_path, [installed[0], mutant], "roce", 0, 8000, "wait=3")
 
 
 @pytest.mark.slow
 def test_the_patched_copy_passes_with_all_steps(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mutant: list[str | Path]
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, installed: list[Path], mutant: Path
 ) -> None:
     monkeypatch.setenv("WITHOUT", "nothing")
-    survives(tmp_path, mutant, "roce", 0, 300)
+    survives(tmp_path, [installed[0], mutant], "roce", 0, 300)

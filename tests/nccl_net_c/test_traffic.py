@@ -23,10 +23,10 @@ MEMORY = ("-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 RACES = ("-O1", "-fsanitize=thread")
 
 
-def build(folder: Path, *options: str, sources: Path = SOURCES) -> Path:
+def build(folder: Path, *options: str) -> Path:
     """traffic.cc with the plugin linked in."""
-    files = [*sorted(sources.glob("*.cc")), *sorted(sources.glob("rdma/*.cc")), HERE / "traffic.cc"]
-    return compile_cc(files, folder / "traffic", *options, "-rdynamic", f"-I{sources}", "-lpthread", "-ldl")
+    files = [*sorted(SOURCES.glob("*.cc")), *sorted(SOURCES.glob("rdma/*.cc")), HERE / "traffic.cc"]
+    return compile_cc(files, folder / "traffic", *options, "-rdynamic", f"-I{SOURCES}", "-lpthread", "-ldl")
 
 
 @pytest.fixture(scope="session", params=["memory", pytest.param("races", marks=pytest.mark.slow)])
