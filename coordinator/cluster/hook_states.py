@@ -6,8 +6,11 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
 from cw_snapshot.coordinator.protocol.messages.same_step import STATUS, HookAnswer, HookQuestion
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_REFUSED = "same-step-refused"
 
 
 def hook_states(job: ClusterJob, cluster: Cluster) -> dict[int, HookAnswer | CwError]:
@@ -17,13 +20,23 @@ def hook_states(job: ClusterJob, cluster: Cluster) -> dict[int, HookAnswer | CwE
         return ask_each(STATUS, asked, only_reads=True)
 
 
+def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
+    """Keep a warning in the record of a job that was rolled back after a refused replay. Its restored hooks
+    know nothing of that, and what they have refused once, they will probably refuse again.
+    """
+    what, fix = "its last replay was refused", "remove the cause, and check with `drill --same-step`"
+    refused = Finding(_REFUSED, Severity.WARNING, what, why, fix)
+    jobs.update(job, start_findings=[*job.start_findings, refused.to_json()])
+
+
 def readiness(job: ClusterJob, cluster: Cluster) -> str:
     """Return "ready" if a recovery of the job can skip steps, and otherwise why not."""
     for tree, state in hook_states(job, cluster).items():
         why = state.message if isinstance(state, CwError) else state["refusal"] or state["obstacle"]
         if why:
             return f"not ready on {job.nodes[tree]}: {why}"
-    return "ready"
+    refusals = (one for one in job.start_findings if one.get("code") == _REFUSED)
+    return next((f"in doubt: {one['what']}: {one['evidence']}" for one in refusals), "ready")
 
 
 def policy_view(job: ClusterJob, cluster: Cluster) -> tuple[bool, str]:

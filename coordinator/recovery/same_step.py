@@ -16,7 +16,7 @@ from datetime import timedelta
 from threading import Thread
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
-from cw_snapshot.coordinator.cluster.hook_states import hook_states
+from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusal
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
@@ -45,6 +45,10 @@ class ReplayBrokenError(Exception):
 
 class ReplayRefusedError(ReplayBrokenError):
     """A rank has refused the replay, or has failed in it."""
+
+
+class _RefusedBeforeError(RollbackNeededError):
+    """The replay of the same rescue has been refused."""
 
 
 @dataclass(slots=True)
@@ -76,6 +80,8 @@ class SameStepRecovery:
         self._ports: dict[str, int] = {}
         self._key = secrets.token_hex(32)
         self._early: Future[None] = Future()
+        self._refusal = ""
+        """Why the replay that this rollback follows was refused."""
 
     @property
     def target(self) -> int | None:
@@ -88,9 +94,12 @@ class SameStepRecovery:
         with self._cluster.connect(list(questions)) as clients:
             return ask_each(topic, {node: (clients[node], one) for node, one in questions.items()}, limit)
 
-    def _give_up(self, error: Exception) -> None:
+    def give_up(self, error: Exception) -> None:
+        """Make this recovery a rollback, with `error` as its reason."""
         if isinstance(error, CwError) and causing_signal(error):
             raise error
+        if isinstance(error, _RefusedBeforeError):
+            self._refusal = str(error)
         self._kept, self.report.reason = None, error.message if isinstance(error, CwError) else str(error)
 
     def rescue(self, survivors: Iterable[tuple[str, int]], snapshot: str) -> None:
@@ -121,7 +130,7 @@ class SameStepRecovery:
             self._sources("", range(len(kept["plan"]["groups"])))
             self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
-            self._give_up(error)
+            self.give_up(error)
 
     def begin_copy(self, nodes: Sequence[str]) -> None:
         """Begin to copy what was rescued to the job's next `nodes`, so that it arrives during the restore."""
@@ -132,7 +141,7 @@ class SameStepRecovery:
         try:
             offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(holders, offer), _QUICK))
         except CwError as error:
-            self._give_up(error)
+            self.give_up(error)
             return
         self._ports = {node: one["port"] for node, one in offers.items()}
         # Most launchers number the ranks in the order of the trees. `hand_over` gets what is lacking.
@@ -197,10 +206,12 @@ class SameStepRecovery:
             with jobs.lock(self._job):
                 if job := jobs.find(self._job):
                     self.hand_over(job)
+                if job and self._refusal:
+                    note_refusal(jobs, job, self._refusal)
                 return job
         except CwError as error:
             if self._kept:
-                self._give_up(error)
+                self.give_up(error)
             return None
 
     def hand_over(self, job: ClusterJob) -> None:
@@ -223,7 +234,7 @@ class SameStepRecovery:
                 }
                 answers_of(ask_each(asked.REPLAY, orders, _QUICK))
         except (RollbackNeededError, CwError) as error:
-            self._give_up(error)
+            self.give_up(error)
 
     def await_proof(self, job: ClusterJob, is_lost: Callable[[], bool]) -> None:
         """Wait until the replay is proven, fill in the report, and delete the rescue.
@@ -284,7 +295,7 @@ def _choose(
     told = [one for one in answers.values() if not isinstance(one, CwError)]
     earlier = [one for answer in told for one in answer["kept"] if one["snapshot"] == snapshot]
     if refusal := next((one["refusal"] for one in earlier if one["refusal"]), ""):
-        raise RollbackNeededError(refusal)
+        raise _RefusedBeforeError(refusal)
     plans = [
         StoredReplayPlan(
             number=one["number"], snapshot=snapshot, plan=one["plan"], newest_step=one["newest_step"]

@@ -8,7 +8,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.cluster import hook_states
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.removal import remove
 from cw_snapshot.coordinator.records.jobs.rollback_marks import (
@@ -35,6 +36,22 @@ def test_a_node_that_fails_to_answer_once_ends_no_replay(monkeypatch, lost):
     else:
         recovery.await_proof(job, lambda: False)
         assert (recovery.report.steps_lost, recovery.report.skipped_steps) == (0, 7)
+
+
+@pytest.mark.parametrize("refusal", ["", "step 7 can't be replayed"])
+def test_a_job_is_not_called_ready_after_a_refused_replay(tmp_path, monkeypatch, refusal):
+    jobs, job = JobRecords(tmp_path).cluster, ClusterJob("a", 1, ["n1"], [], "")
+    jobs.save(job)
+    kept = [{"snapshot": "s", "refusal": refusal}] if refusal else []
+    monkeypatch.setattr(
+        same_step, "ask_each", lambda *_: {"n1": {"kept": kept, "reports": [], "problems": []}}
+    )
+    monkeypatch.setattr(hook_states, "hook_states", lambda *_: {0: {"refusal": "", "obstacle": ""}})
+    recovery = same_step.SameStepRecovery("a", MagicMock(), ["n1"])
+    recovery.rescue([], "s")
+    recovery.hand_over_recorded(jobs)
+    doubt = f"in doubt: its last replay was refused: {refusal}"
+    assert hook_states.readiness(jobs.find("a"), MagicMock()) == (doubt if refusal else "ready")
 
 
 def test_nobody_waits_for_the_outcome_of_a_replay_whose_leader_has_died(tmp_path):
