@@ -46,6 +46,7 @@ static int restored;
 static int leaving; /* a signal has asked this container to end, so it does not stay */
 static int arrivals = -1; /* the tether, while we wait for the answer to `begin` */
 static int cut_short; /* the notice that has ended that wait */
+static int notes = -1; /* the connection of `begin` after `restored`: the agent may go on to lead a replay */
 static double give_up; /* when, unless an agent answers */
 static sigset_t inherited_mask;
 static struct {
@@ -226,7 +227,9 @@ static int try_to_begin(void)
 	arrivals = tether[0];
 	int started = agent >= 0 && follow_agent(agent);
 	arrivals = -1;
-	if (agent >= 0)
+	if (restored && notes < 0)
+		notes = agent;
+	else if (agent >= 0)
 		close(agent);
 	close(tether[1]);
 	if (!started && has_had_init(tether[0])) /* one that comes later finds it closed */
@@ -310,6 +313,13 @@ static void read_answer(void)
 		retry_notice("it hung up");
 }
 
+static void close_notes(void)
+{
+	if (notes >= 0)
+		close(notes);
+	notes = -1;
+}
+
 /* Until the job has ended, and the agent has answered a notice that it got. */
 static void supervise(void)
 {
@@ -318,9 +328,12 @@ static void supervise(void)
 	while (job.child || job.tether >= 0 || notice.agent >= 0) {
 		struct pollfd ready[] = { { .fd = signals, .events = POLLIN },
 					  { .fd = job.tether, .events = POLLIN },
-					  { .fd = notice.agent, .events = POLLIN } };
+					  { .fd = notice.agent, .events = POLLIN },
+					  { .fd = notes, .events = POLLIN } };
 
-		poll(ready, 3, notice.open && notice.agent < 0 ? RETRY_MS : FOR_EVER);
+		poll(ready, 4, notice.open && notice.agent < 0 ? RETRY_MS : FOR_EVER);
+		if (ready[3].revents && !cw_receive(notes))
+			close_notes();
 		if (ready[1].revents)
 			read_tether();
 		int number = next_signal();
@@ -344,6 +357,7 @@ static void supervise(void)
 			withheld = 0;
 		}
 	}
+	close_notes();
 }
 
 /* The agent knows whether the job was saved. It answers once no take needs this container any more.

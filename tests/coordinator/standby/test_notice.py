@@ -14,9 +14,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.standby import on_notice, peers
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.errors import LimitError
+from cw_snapshot.snapshot.kernel.procfs import copy_descriptor
 from cw_snapshot.snapshot.native import program
 from tests.engine import eventually
 
@@ -144,3 +146,21 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
     caller.is_busy = lambda: False
     on_notice.handle_notice(caller)
     assert (answers, sent) == ([], ["done"])
+
+
+def test_a_restored_job_gets_signals_while_the_agent_still_writes_to_the_log(agent, capfd):
+    """As the agent does while it leads a same-step replay."""
+    with standby("TERM", "true") as process, agent.accept()[0] as connection:
+        number = parse(connection.recv(MAX_MESSAGE_BYTES), {}).number
+        with socket.socket(fileno=copy_descriptor(credentials(connection)[0], number)) as tether:
+            tether.settimeout(60)
+            tether.send(b"begin")
+            connection.send(b"restored a goes on")
+            eventually("it knows", lambda: "a goes on" in capfd.readouterr().err)
+            process.send_signal(signal.SIGUSR1)
+            assert tether.recv(MAX_MESSAGE_BYTES) == b"signal %d" % signal.SIGUSR1
+            connection.send(b"note a skips to step 9")
+            eventually("it is in the log", lambda: "a skips to step 9" in capfd.readouterr().err)
+            tether.send(b"exit 0 0")
+        asked(agent, "ended").close()
+        assert process.wait(60) == 0
