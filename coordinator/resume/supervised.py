@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.operation_records import stopping_snapshot
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -75,6 +76,13 @@ class SupervisedJob:
         self.log_begin = report.log_begin
         for line in report.notes:
             self.handle.environment.log(f"note: {line}")
+        if wants_same_step(start.labels):
+            job = self.handle.environment.store.cluster.find(self.handle.id)
+            if job and not wants_same_step(job.labels):
+                self.handle.environment.log(
+                    f"warning: job {job.id} was started without --same-step, and a restore can't add it. "
+                    "A recovery will be a rollback"
+                )
 
     def expected_durable_seconds(self) -> float | None:
         """Predict after how many seconds a snapshot would be durable; None if that is not known."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import resource
+import signal
 import subprocess
+import sys
 
 import pytest
 
@@ -58,6 +60,42 @@ def recover_until(cluster, condition):
             command.kill()
 
 
+@pytest.mark.parametrize("first", [("--same-step",), ()], ids=["with", "without"])
+def test_resume_or_run_gives_the_hook_only_to_a_job_that_starts(engine, make_lab, first):
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(make_lab(nodes=2, nics=1).cluster_file)
+    words = ("resume-or-run", "--job-id", "train", "--nodes", "n1,n2", "--detach")
+    job = ("--", "sh", "-c", 'echo "path $PYTHONPATH"; exec sleep 1000')
+    engine.ok(*words, *first, *job)
+    printed = eventually("it prints", lambda: engine.ok("logs", "train").out)
+    assert ("same_step/site" in printed) == bool(first)
+    engine.ok("take", "train", "--stop")
+    resumed = engine.ok(*words, "--same-step", *job)
+    assert "goes on from" in resumed.out
+    assert ("a restore can't add it" in resumed.err) == (not first)
+    state = engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"]
+    assert "no process has imported torch" in state if first else state is None
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_resume_or_run_is_saved_resumed_and_waits_through_a_replay(engine, make_lab, undisturbed_training):
+    cluster = Cluster(engine, make_lab(nodes=3, nics=1), TRAINING)
+    words = ["resume-or-run", "--job-id", "train", "--nodes", "n1,n2", "--nproc-per-node", "1", "--same-step"]
+    words += ["--on-signal", "USR1", "--", sys.executable, *TRAINING]
+    words += ["--out", cluster.out, "--slow-while", cluster.slow]
+    first = engine.other_process([COMMAND, *words], env=engine.environment, cwd=engine.folder)
+    cluster.wait_steps(10)
+    first.send_signal(signal.SIGUSR1)
+    assert first.wait(120) == 75
+    second = engine.other_process([COMMAND, *words], env=engine.environment, cwd=engine.folder)
+    cluster.wait_steps(STEPS)
+    cluster.lab.kill("n2")
+    replay = recover(cluster)["same_step"]
+    assert (replay["steps_lost"], replay["skipped_steps"] > 0) == (0, True), replay
+    assert cluster.finish() == undisturbed_training
+    assert second.wait(120) == 0
+
+
 @pytest.mark.slow  # the demo and tests/containers/test_same_step.py each have one death
 @pytest.mark.timeout(900)
 def test_no_step_is_lost_in_two_deaths(engine, make_lab, undisturbed_training):
@@ -86,6 +124,7 @@ def test_a_damaged_rescue_is_not_used(engine, make_lab, undisturbed_training):
     assert "the rescued tensors can't be installed" in report["same_step"]["reason"]
     assert "can't be installed" not in str(report["notes"])
     assert report["redone_seconds"] > STEPS * 0.1, "counted from the death, not from the replay"
+    assert "can't be installed" in engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"]
     assert cluster.finish() == undisturbed_training
 
 
