@@ -299,6 +299,13 @@ def loss_poll_seconds(looks: int, nodes: int, sharing: int) -> float:
     return min(0.5 + looks / 10, 5.0) + nodes * sharing / 50
 
 
+def rescue_begin_seconds(nodes: int) -> float:
+    """Return how long `recover` waits for a standby to begin a same-step rescue, before it does that itself.
+    It is well below the time for which the surviving ranks wait.
+    """
+    return GIVE_UP.total_seconds() + loss_poll_seconds(0, nodes, 1)
+
+
 def container_poll_seconds(waited: float) -> float:
     """Return how many seconds to sleep before asking the nodes again whether a job's new containers have
     started. The interval grows with the seconds already `waited`.

@@ -27,10 +27,10 @@ from cw_snapshot.coordinator.recovery.container_loss import (
     choose_replacements,
 )
 from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError, doubts_of_kubernetes
-from cw_snapshot.coordinator.recovery.same_step import SameStepReport
+from cw_snapshot.coordinator.recovery.same_step import RESCUE_LIMIT, SameStepRecovery, SameStepReport
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import raise_if_interrupted
+from cw_snapshot.coordinator.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8
@@ -83,6 +83,8 @@ class ContainerSurvey:
     """Whether a user has stopped the incarnation of `loss`."""
     unused: int
     """An incarnation number above those of the job's records on the nodes that have answered."""
+    rescuing: bool = False
+    """Whether a standby is rescuing the survivors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +129,7 @@ class ContainerRollback:
             any(answer["migrating"] for answer in told.values()),
             bool(loss and known and known.stop_asked and known.incarnation >= loss.incarnation),
             max((answer["unused"] for answer in told.values()), default=0),
+            any(answer.get("rescuing") for answer in told.values()),
         )
 
     def plan(self, found: ContainerSurvey) -> dict[int, Standby]:
@@ -204,26 +207,56 @@ class ContainerRollback:
             }
             answers_of(ask_all(ends))
 
-    def await_restore(
-        self, before: ContainerSurvey, first_node: str, rescue: timedelta = timedelta()
-    ) -> list[ContainerTree]:
+    def rescue_survivors(self, found: ContainerSurvey, snapshot: str) -> str:
+        """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
+        recovery = SameStepRecovery(self.job, self.cluster, found.awake)
+        recovery.rescue([(one.node, one.tree) for one in found.seen if one.runs], snapshot)
+        return recovery.report.reason
+
+    def rescue_and_end_survivors(self, before: ContainerSurvey, snapshot: str) -> None:
+        """Have the survivors rescued and ended. A standby comes first, since it may have begun already, and
+        of two that do this, one ends them too early for the other. If no standby is at it, do it here.
+
+        :raises CwError: as :meth:`plan`, if the job can't be rolled back any more. The survivors still run.
+        """
+        assert before.loss is not None
+        self.mark_survivors(before)
+        hosts = {one.node for one in before.seen if one.runs}
+        patience = deadlines.rescue_begin_seconds(len(self.cluster.nodes))
+        begun = active = time.monotonic()
+        while True:
+            found = self.survey(without=before.silent)
+            running = [one.incarnation for one in found.seen if one.runs]
+            if max(running, default=0) > before.loss.incarnation or not (running or hosts - {*found.awake}):
+                return
+            if found.rescuing and time.monotonic() - begun < RESCUE_LIMIT.total_seconds():
+                active = time.monotonic()
+            elif time.monotonic() - active > patience:
+                break
+            raise_if_interrupted()
+            time.sleep(deadlines.RETRY.total_seconds())
+        try:
+            self.plan(found)
+        except CwError as error:
+            error.evidence.append("the surviving trees are marked for a rollback, and were not ended")
+            raise
+        self.end_survivors(found, self.rescue_survivors(found, snapshot))
+
+    def await_restore(self, before: ContainerSurvey, first_node: str) -> list[ContainerTree]:
         """Wait until the job's containers have restored it, and return its new trees in order.
 
-        :param rescue: how long a standby may need before it ends the survivors.
         :raises RollbackFailedError: a container has given up, or no restore has been seen for too long.
         """
         assert before.loss is not None
-        begun = time.monotonic()
-        deadline = begun + deadlines.ROLLBACK.total_seconds()
+        deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
         while time.monotonic() < deadline:
             found = self.survey(without=before.silent)
             new = {one.tree: one for one in found.seen if one.incarnation > before.loss.incarnation}
-            rescuing = not new and any(one.runs for one in found.seen)
-            if self.is_restoring(found) or (rescuing and time.monotonic() - begun < rescue.total_seconds()):
+            if self.is_restoring(found):
                 deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
             elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
                 return [new[tree] for tree in range(self.trees)]
-            elif found.loss is None:
+            elif found.loss is None and not found.errors:  # a node that is silent may still have a container
                 break
             time.sleep(deadlines.RETRY.total_seconds())
         raise RollbackFailedError(job=self.job, node=first_node)
@@ -233,16 +266,26 @@ class ContainerRollback:
     ) -> tuple[list[ContainerTree], SameStepReport]:
         """Wait for the outcome of the replay that tree 0's standby leads. Return it with the job's trees,
         which are new ones if the replay has ended in another rollback.
+
+        :raises CwError: tree 0's node has not answered for too long.
         """
+        heard = time.monotonic()
         while True:
-            with self.cluster.connect([node := trees[0].node]) as clients:
-                told = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))
-            if told["report"] is None:
+            try:
+                with self.cluster.connect([node := trees[0].node]) as clients:
+                    report = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))["report"]
+                heard = time.monotonic()
+            except CwError as error:
+                if causing_signal(error) or time.monotonic() - heard > deadlines.ROLLBACK.total_seconds():
+                    error.evidence.append("the job was restored, and the outcome of its replay is not known")
+                    raise
+                report = None
+            if report is None:
                 raise_if_interrupted()
                 time.sleep(deadlines.RETRY.total_seconds())
                 continue
             loss = replace(self, declared=None).survey(without=before.silent).loss
             if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):
-                return trees, SameStepReport(**told["report"])
+                return trees, SameStepReport(**report)
             ended = replace(loss, incarnation=trees[0].incarnation)
             trees = self.await_restore(replace(before, loss=ended), node)

@@ -54,7 +54,6 @@ from cw_snapshot.coordinator.recovery.lost_trees import (
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.same_step import (
-    RESCUE_LIMIT,
     ReplayBrokenError,
     ReplayRefusedError,
     SameStepRecovery,
@@ -416,11 +415,14 @@ class Recovery:
         report.snapshot = commit.snapshot
         if not request.plan_only:
             self._begin_operation(job, commit)
-            rescues = has_hook(commit) and bool(chosen)  # a standby does that, and then ends them
-            (rollback.mark_survivors if rescues else rollback.end_survivors)(containers)
+            if has_hook(commit) and chosen:
+                rollback.rescue_and_end_survivors(containers, commit.snapshot)
+                self._timer.lap("rescue")
+            else:
+                rollback.end_survivors(containers)
             self._timer.lap("stop")
             self._phase("restore")
-            trees = rollback.await_restore(containers, nodes[0], RESCUE_LIMIT if rescues else timedelta())
+            trees = rollback.await_restore(containers, nodes[0])
             self._timer.time_running()
             if has_hook(commit):
                 self._phase("first-step")

@@ -76,7 +76,7 @@ class StandbyClient:
         self.stayed: JobView | None = None
         """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
         self.afterwards: Callable[[], None] = lambda: None
-        """What is left to do once the standby has its job, and has hung up."""
+        """What is left to do once the standby has its job."""
         for tree, store, view in self._records() if request.stay else ():
             if has_stayed(view.record):
                 self.stayed, self.tree, self.store = view, tree, store

@@ -318,8 +318,7 @@ def _resume_or_start(
         replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
         report = restore(replace(request, least_incarnation=least), site, repository, NoProgress())
         if replay:
-            replay.hand_over()
-            caller.afterwards = replay.follow
+            caller.afterwards = replay.lead
         for line in report.notes:
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
@@ -333,7 +332,7 @@ def _resume_or_start(
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
     if done.snapshot:
         caller.report_restore(str(done.snapshot))
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby may hang up now
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
         raise ContainerTaintedError(job=job)

@@ -1,7 +1,7 @@
 """The standbys' part in a same-step recovery. See "In containers" in docs/internals/same-step.md.
 
 Invariant: of all who see a loss, only the standby that gets the first lost tree ends the survivors, after it
-has rescued them.
+has rescued them. `recover` does that only if this standby doesn't.
 """
 
 from __future__ import annotations
@@ -12,20 +12,11 @@ from dataclasses import asdict
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
-from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, ReplayRefusedError, SameStepRecovery
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError
-
-
-def rescue_survivors(
-    caller: StandbyClient, rollback: ContainerRollback, found: ContainerSurvey, snapshot: str
-) -> str:
-    """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
-    caller.log(f"rescuing the newest state of {caller.job} from its surviving ranks")
-    recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
-    recovery.rescue([(one.node, one.tree) for one in found.seen if one.runs], snapshot)
-    return recovery.report.reason
+from cw_snapshot.same_step.plan import RollbackNeededError
 
 
 class StandbyReplay:
@@ -40,12 +31,19 @@ class StandbyReplay:
         self._save(leading=True)
         found = rollback.survey()
         self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
-        recovery.report.reason = ((found.loss and found.loss.order) or {}).get("no_replay", "")
-        if not recovery.report.reason:
-            recovery.rescue([], snapshot)
-            recovery.begin_copy(nodes)
+        recovery.rescue([], snapshot)
+        if why := ((found.loss and found.loss.order) or {}).get("no_replay"):
+            recovery.give_up(RollbackNeededError(why))
+        recovery.begin_copy(nodes)
 
-    def hand_over(self) -> None:
+    def lead(self) -> None:
+        """Lead the restored job through its replay. Call this only once the standby knows that the job runs:
+        until then it passes on no signals, and the copy of the rescue may take minutes.
+        """
+        self._hand_over()
+        self._follow()
+
+    def _hand_over(self) -> None:
         """Give the restored job its plan, and say in the container's log what follows."""
         caller, recovery = self._caller, self._recovery
         self._job = recovery.hand_over_recorded(caller.records.cluster)
@@ -54,7 +52,7 @@ class StandbyReplay:
         else:
             caller.log(f"{caller.job} skips to step {recovery.target}, at which it was rescued")
 
-    def follow(self) -> None:
+    def _follow(self) -> None:
         """Wait for the proof. If a rank refuses the replay, have the job rolled back once more."""
         recovery = self._recovery
         try:

@@ -8,7 +8,7 @@ import itertools
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 
@@ -31,7 +31,7 @@ from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
-from cw_snapshot.coordinator.standby.same_step import StandbyReplay, rescue_survivors
+from cw_snapshot.coordinator.standby.same_step import StandbyReplay
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
@@ -161,8 +161,12 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
     rescuer = chosen[min(chosen)] if chosen and has_hook(newest) else None
     if rescuer and (rescuer.node, rescuer.target.key) != _place(caller):
         return
-    with audit.action(settings, "recover", job=job, owner=caller.container.owner):
-        no_replay = rescue_survivors(caller, rollback, now, newest.snapshot) if rescuer else ""
+    with audit.action(settings, "recover", job=job, owner=caller.container.owner), ExitStack() as noted:
+        no_replay = ""
+        if rescuer:
+            noted.enter_context(caller.standbys.rescuing(job))
+            caller.log(f"rescuing the newest state of {job} from its surviving ranks")
+            no_replay = rollback.rescue_survivors(now, newest.snapshot)
         caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
         rollback.end_survivors(now, no_replay)
     with suppress(CwError):  # they would wait long for the lost tree, or for the store

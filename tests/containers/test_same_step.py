@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
+from cw_snapshot.coordinator.records.jobs.standbys import pid_of
 from tests.containers.image import with_torch
 from tests.containers.lost_nodes import Ranks
 from tests.containers.runtimes import Box
@@ -85,6 +88,25 @@ def test_an_ordinary_users_job_loses_no_step(job, undisturbed_training):  # noqa
 
 
 @pytest.mark.slow
+def test_recover_rescues_if_the_spares_attendant_hangs(job, undisturbed_training):  # noqa: F811
+    first, second = job.protected()
+    spare = job.rank(2, "n3")
+    spare.await_log("waiting as a spare")
+    [announced] = (job.lab.folder / "nodes" / "n3" / "standbys").glob("*/[0-9]*.json")
+    os.kill(attendant := pid_of(announced.stem), signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        try:
+            job.power_off("n2", second)
+            recovery = pool.submit(job.recover)
+            eventually("the survivor is ended", lambda: "this container stays" in first.logs(), 100, 1)
+        finally:
+            os.kill(attendant, signal.SIGCONT)
+        assert recovery.result()["same_step"]["steps_lost"] == 0, recovery.result()
+    assert "rescuing" not in spare.logs()
+    assert job.finish() == undisturbed_training
+
+
+@pytest.mark.slow
 def test_a_spare_on_the_survivors_node(job, undisturbed_training):  # noqa: F811
     first, second = job.protected()
     spare = job.rank(2, "n1")
@@ -104,7 +126,11 @@ def test_the_containers_do_it_alone_twice_and_roll_back_from_a_damaged_rescue(jo
     for spare in spares:
         spare.await_log("waiting as a spare")
     job.power_off("n1", first)
-    spares[0].await_log("skips to step")
+    # Once the survivor has ended, the spare that looks first takes rank 0.
+    either = list(zip(("n3", "n4"), spares, strict=True))
+    [(node, leader)] = eventually(
+        "one leads", lambda: [one for one in either if "skips to step" in one[1].logs()], 150, 0.5
+    )
     assert "rescuing" in spares[0].logs() and "rescuing" not in spares[1].logs()
     eventually("it is proven", lambda: not job.rescued("*"), 100)
     job.wait_steps(STEPS)
@@ -113,8 +139,10 @@ def test_the_containers_do_it_alone_twice_and_roll_back_from_a_damaged_rescue(jo
     eventually("it is rescued", lambda: job.rescued("tensors-*"), 100, 0.01)
     for path in job.rescued("tensors-*"):
         os.truncate(path, path.stat().st_size - 1)
-    logs = spares[0].await_log("a rollback, not the same step")
+    logs = leader.await_log("a rollback, not the same step")
     assert logs.count("skips to step") == 2
     assert "the rescued tensors can't be installed" in logs.partition("not the same step")[2]
+    [listed] = job.engine.ok("ps", *job.on_node(node), "--json").json["cluster_jobs"]
+    assert "can't be installed" in listed["same_step"]
     assert job.finish() == undisturbed_training
     assert [spare.wait() for spare in spares] == [0, 0]

@@ -35,6 +35,7 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
         "waiting": [asdict(one) for one in registry.waiting(job) if registry.stays_with(one.target.key)],
         "migrating": any((store.folder(job) / PREPARED_FILE).exists() for store in stores.values()),
         "unused": max((store.free_incarnation(job, 0) for store in stores.values()), default=0),
+        "rescuing": registry.is_rescuing(job),
     }
 
 

@@ -155,6 +155,8 @@ class ContainerTreesAnswer(TypedDict):
     """A tree here waits for the outcome of a migration."""
     unused: int
     """An incarnation number above those of all the job's records here."""
+    rescuing: NotRequired[bool]
+    """A standby here is rescuing the job's survivors, and will then end them."""
 
 
 class RollbackQuestion(JobQuestion):

@@ -213,6 +213,18 @@ class StandbyRegistry:
         found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
         return [Standby.from_json(document) for document in found if document and document["job"] == job]
 
+    @contextmanager
+    def rescuing(self, job: str) -> Iterator[None]:
+        """Note, within this context, that this process rescues a job's survivors. `recover` waits so long."""
+        write_json(path := self._path(os.getpid(), "rescue"), job, durable=False)
+        try:
+            yield
+        finally:
+            path.unlink()
+
+    def is_rescuing(self, job: str) -> bool:
+        return any(read_json(one) == job for one in self._folder.glob("[0-9]*.rescue") if _process_alive(one))
+
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
         """Write the file that tells a waiting standby to start its tree from the beginning, or why its job
         won't run. The node with the job's tree 0 makes that decision for all of the job's standbys.

@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from cw_snapshot.coordinator.standby import on_begin
+from cw_snapshot.coordinator.standby import on_begin, stay
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
@@ -55,3 +55,19 @@ def test_all_trees_get_the_same_step_hook_or_none(asked, policy, expected, monke
     else:
         with pytest.raises(UsageError, match=expected):
             on_begin._gets_hook(MagicMock(), standbys)
+
+
+def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatch):
+    """Until then it passes on no signals."""
+    caller, calls = MagicMock(job="job", alone=False), MagicMock()
+    caller.request.spare = False
+    for name in ("findings_of", "executor_on", "restore", "signal"):
+        monkeypatch.setattr(on_begin, name, MagicMock())
+    monkeypatch.setattr(on_begin, "send", calls.send)
+    monkeypatch.setattr(on_begin, "_resume", lambda *given: given[2](MagicMock(), MagicMock()) or MagicMock())
+    monkeypatch.setattr(stay, "unused_incarnation", lambda *_: 1)
+    monkeypatch.setattr(stay, "prepare_replay", lambda *_: calls.replay)
+    on_begin._resume_or_start(caller, [Standby.from_json(NEWER)], [], [], used=True)
+    caller.afterwards()
+    assert [name for name, *_ in calls.method_calls] == ["send", "replay.lead"]
+    assert calls.send.call_args.args[1].startswith("restored ")
