@@ -6,7 +6,7 @@ Each entry is a commit. Its summary names the kind, except for a snapshot's.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict, cast
 
 from cw_snapshot.storage.errors import WrongKindError
 
@@ -25,6 +25,29 @@ class EntryKind(StrEnum):
     def phrase(self) -> str:
         """One entry of this kind, in a sentence."""
         return "a version of weights" if self is EntryKind.WEIGHTS else f"a {self}"
+
+
+class TensorSummary(TypedDict, total=False):
+    """What commands may show of the summary of a checkpoint or a version of weights."""
+
+    kind: str
+    label: str | None
+    """The writer's word for the entry, such as its step. It need not be unique."""
+    version: int
+    """Only for weights."""
+    ranks: int
+    tensors: int
+    tensor_bytes: int
+    stored_bytes: int
+    """What the entry added to the repository in which it was written."""
+    owner: str
+    """The writer, as `uid:N`."""
+
+
+def tensor_summary(commit: Commit) -> TensorSummary:
+    """Return the public fields of the summary of a checkpoint or a version of weights."""
+    public = {key: value for key, value in commit.summary.items() if key in TensorSummary.__annotations__}
+    return cast(TensorSummary, public)
 
 
 def kind_of(commit: Commit) -> EntryKind:

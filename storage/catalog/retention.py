@@ -1,4 +1,4 @@
-"""Retention: deciding which snapshots to keep, by restic's rules, separately for each job id and owner. Pure.
+"""Retention: deciding which snapshots to keep, by restic's rules, for each job id, owner and kind. Pure.
 
 A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one. While there
 are fewer such days, it also keeps the job's oldest snapshot, so that the history is as long as it can be. A
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby
 
+from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 
@@ -33,6 +34,7 @@ class RetentionCandidate:
     that of the last one, whose take did not know of it (`order.possibly_newer`).
     """
     owner: str = ""
+    kind: EntryKind = EntryKind.SNAPSHOT
 
 
 @dataclass(frozen=True)
@@ -67,6 +69,7 @@ class RetentionDecision:
     """Why the snapshot is kept: `pinned` (a user protected it), `newest` (of its job), or the names of the
     retention rules that keep it, such as `daily`. If empty, it is deleted.
     """
+    kind: EntryKind = EntryKind.SNAPSHOT
 
     @property
     def stays(self) -> bool:
@@ -78,10 +81,10 @@ def apply_retention(
 ) -> list[RetentionDecision]:
     """Decide for each snapshot whether to keep it, and return the decisions in the same order.
 
-    :param candidates: grouped by job id and owner, each group from oldest to newest.
+    :param candidates: grouped by job id, owner and kind, each group from oldest to newest.
     """
     decisions = []
-    for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner)):
+    for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner, found.kind)):
         decisions += _decide_for_job(list(snapshots), policy, now)
     return decisions
 
@@ -120,7 +123,7 @@ def _decide_for_job(
         for found in good:
             if newest - found.created <= policy.within:
                 reasons[found.ref].append("within")
-    return [RetentionDecision(found.ref, tuple(reasons[found.ref])) for found in snapshots]
+    return [RetentionDecision(found.ref, tuple(reasons[found.ref]), found.kind) for found in snapshots]
 
 
 Period = Callable[[datetime], Hashable] | None

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.order import in_order, possibly_newer
 from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.catalog.pins import list_pins
@@ -21,7 +22,7 @@ def load_candidates(
     repository: Repository, refs: Sequence[SnapshotRef], damaged: Callable[[IntegrityError], None]
 ) -> list[RetentionCandidate]:
     """Return what the retention rules need to know about each snapshot in `refs` that still exists. The
-    result is grouped by job id and owner, each group from oldest to newest.
+    result is grouped by job id, owner and kind, each group from oldest to newest.
 
     :param damaged: called for a commit that can't be read; unless it raises, that snapshot is left out.
     """
@@ -29,11 +30,11 @@ def load_candidates(
     commits, problems = repository.read_commits(refs)
     for problem in problems:
         damaged(problem)
-    jobs: dict[tuple[str, str], list[Commit]] = {}
+    jobs: dict[tuple[str, str, EntryKind], list[Commit]] = {}
     for commit in commits:
-        jobs.setdefault((commit.job, owner_of_commit(commit)), []).append(commit)
+        jobs.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)
     now, found = datetime.now(UTC), list[RetentionCandidate]()
-    for (_, owner), own in sorted(jobs.items()):
+    for (_, owner, kind), own in sorted(jobs.items()):
         ordered = in_order(own, now)
         may_be_newest = possibly_newer([commit for commit in ordered if commit.ref not in bad], now)
         found += [
@@ -44,6 +45,7 @@ def load_candidates(
                 good=commit.ref not in bad,
                 rival=commit is may_be_newest,
                 owner=owner,
+                kind=kind,
             )
             for commit in ordered
         ]

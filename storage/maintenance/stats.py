@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
@@ -20,7 +21,9 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 
 @dataclass(frozen=True)
 class SpaceUsage:
-    """The size of a set of snapshots in bytes, after each step that saves space."""
+    """The size of a set of snapshots in bytes, after each step that saves space. A keyframe or patch that
+    several versions of weights share counts once.
+    """
 
     snapshots: int = 0
     raw_bytes: int = 0
@@ -46,6 +49,8 @@ class RepositoryStats:
     """The stored size of the chunks that no snapshot needs, including those of takes that still run."""
     problems: tuple[IntegrityError, ...] = field(default=())
     """Errors of objects that could not be read, and so are not counted."""
+    kinds: dict[str, EntryKind] = field(default_factory=dict)
+    """The kind of the entries under each name of `jobs`."""
 
 
 def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
@@ -61,6 +66,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     of_job: dict[str, ChunkMarks] = defaultdict(ChunkMarks)
     of_snapshot: dict[SnapshotRef, ChunkMarks] = defaultdict(ChunkMarks)
     trees = Counter[SnapshotRef]()
+    kinds: dict[str, EntryKind] = {}
 
     def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         if isinstance(tree, IntegrityError):
@@ -73,18 +79,20 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
                 marks.add(use.pack, use.entries)
         raw, data = _sizes(tree)
         jobs[ref.job] = SpaceUsage(
-            snapshots=before.snapshots + (ref not in trees),
             raw_bytes=before.raw_bytes + raw,
             data_bytes=before.data_bytes + data,
             snapshot_bytes=before.snapshot_bytes + of_snapshot[ref].raw_bytes - known,
             unique_bytes=of_job[ref.job].raw_bytes,
             stored_bytes=of_job[ref.job].stored_bytes,
         )
-        trees[ref] += 1
-        if trees[ref] == len(tree.commit.nodes):
+        trees.update(tree.entries)
+        kinds.update((entry.job, kind_of(tree.commit)) for entry in tree.entries)
+        if tree.sharers or trees[ref] == len(tree.commit.nodes):
             del of_snapshot[ref]
 
     scan_usage(refs, packs, add, threads=threads)
+    for job, count in Counter(ref.job for ref in trees).items():
+        jobs[job] = replace(jobs[job], snapshots=count)
     for batch in IndexPass(repository, problems.append):  # a pack's header and footer are no garbage
         sizes.update(
             (p.digest, int(p.entries["stored"].sum(dtype=np.uint64))) for p in batch if p.digest in sizes
@@ -104,6 +112,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         object_bytes=total,
         garbage_bytes=garbage,
         problems=tuple(problems),
+        kinds=kinds,
     )
 
 

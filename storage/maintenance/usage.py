@@ -5,12 +5,14 @@ or else in those of its group. If neither has it in a live pack, the index objec
 trees in one pass; a live pack is preferred there to one that is marked for deletion, and that to a lost one.
 
 Memory is that of one group's locations, or of `SEARCH_CHUNKS` chunks, whatever the size of the repository.
+
+Successive versions of weights name the same manifests. Such a tree is read once, after all commits.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -19,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import object_sizes, read_locations
 from cw_snapshot.storage.catalog.repository import OnDamage, Repository
 from cw_snapshot.storage.errors import (
@@ -30,7 +33,7 @@ from cw_snapshot.storage.errors import (
 from cw_snapshot.storage.format.chunk_ids import id_hex
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
-from cw_snapshot.storage.format.manifest import Manifest
+from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
 from cw_snapshot.storage.format.packs import ENTRY
 from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
@@ -97,6 +100,13 @@ class TreeUsage:
     uses: list[PackUse] = field(default_factory=list)
     problems: list[IntegrityError] = field(default_factory=list)
     """The errors of a manifest, chunks or packs that are damaged or missing."""
+    sharers: Sequence[SnapshotRef] = ()
+    """The other scanned entries that name this tree. Only versions of weights share trees."""
+
+    @property
+    def entries(self) -> list[SnapshotRef]:
+        """All scanned entries that need this tree."""
+        return [self.commit.ref, *self.sharers]
 
     @property
     def locations(self) -> str | None:
@@ -113,7 +123,8 @@ def scan_usage(
     on_damage: OnDamage = lambda _: None,
 ) -> None:
     """Call `each` for every tree of these snapshots, in any order, or with the error of a commit that can't
-    be read. The calls do not overlap.
+    be read. The calls do not overlap. A tree that several entries share comes once, with one of them; it
+    names all in `TreeUsage.entries`.
 
     Of a snapshot that is deleted meanwhile, trees may be left out, and no problem is reported.
 
@@ -121,9 +132,14 @@ def scan_usage(
     """
     scan = _Scan(packs, each, on_damage)
     run_workers(PipelineMonitor(), refs, lambda: scan.snapshot, name="cw-survey", threads=threads)
+    run_workers(
+        PipelineMonitor(), scan.shared_groups(), lambda: scan.group, name="cw-survey", threads=threads
+    )
     scan.search()
 
 
+_Tree = tuple[Commit, NodeManifest, Sequence[SnapshotRef]]
+"""A tree that is yet to be read: see `TreeUsage`'s `commit`, `node` and `sharers`."""
 _Waiting = tuple[TreeUsage, Manifest, NDArray[np.int64]]
 """A tree, its manifest, and the positions in it of the chunks that are not found yet."""
 
@@ -140,6 +156,8 @@ class _Scan:
         self._lock, self._large = threading.RLock(), threading.Lock()
         self._waiting: list[_Waiting] = []
         self._waiting_chunks = 0
+        self._shared: dict[ManifestRef, tuple[Commit, NodeManifest, list[SnapshotRef]]] = {}
+        """For each tree of weights: the first commit that named it, its entry there, and the later ones."""
 
     def snapshot(self, ref: SnapshotRef) -> None:
         try:
@@ -149,14 +167,26 @@ class _Scan:
         except IntegrityError as error:
             self._report(ref, error)
             return
-        groups: dict[object, list[NodeManifest]] = {}
-        for number, node in enumerate(commit.nodes):
-            groups.setdefault(node.peers or number, []).append(node)
-        for nodes in groups.values():
-            with self._large if sum(node.size for node in nodes) > _SMALL_GROUP else nullcontext():
-                loaded: dict[str, _Locations] = {}
-                for node in nodes:
-                    self._tree(TreeUsage(commit, node), loaded)
+        if kind_of(commit) is not EntryKind.WEIGHTS:
+            for group in _in_groups((commit, node, ()) for node in commit.nodes):
+                self.group(group)
+            return
+        with self._lock:
+            for manifest, node in {node.ref: node for node in commit.nodes}.items():
+                if manifest in self._shared:
+                    self._shared[manifest][2].append(ref)
+                else:
+                    self._shared[manifest] = commit, node, []
+
+    def shared_groups(self) -> list[list[_Tree]]:
+        """Return the trees of weights that `snapshot` has put aside, each once."""
+        return _in_groups(self._shared.values())
+
+    def group(self, trees: Sequence[_Tree]) -> None:
+        with self._large if sum(node.size for _, node, _ in trees) > _SMALL_GROUP else nullcontext():
+            loaded: dict[str, _Locations] = {}
+            for commit, node, sharers in trees:
+                self._tree(TreeUsage(commit, node, sharers=sharers), loaded)
 
     def _tree(self, tree: TreeUsage, loaded: dict[str, _Locations]) -> None:
         try:
@@ -205,9 +235,18 @@ class _Scan:
 
     def _report(self, ref: SnapshotRef, found: TreeUsage | IntegrityError) -> None:
         damaged = isinstance(found, IntegrityError) or found.problems
-        if not damaged or self._repository.backend.head(ref.name) is not None:
+        entries = [ref] if isinstance(found, IntegrityError) else found.entries
+        if not damaged or any(self._repository.backend.head(one.name) is not None for one in entries):
             with self._lock:
                 self._each(ref, found)
+
+
+def _in_groups(trees: Iterable[_Tree]) -> list[list[_Tree]]:
+    """Put together the trees that store chunks for each other, and so need the same locations."""
+    groups: dict[object, list[_Tree]] = {}
+    for number, tree in enumerate(trees):
+        groups.setdefault(tree[1].peers or number, []).append(tree)
+    return list(groups.values())
 
 
 class _Locations:

@@ -19,6 +19,7 @@ import numpy as np
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
@@ -76,6 +77,8 @@ class VerifyResult:
     """The problems found that affect a restore. That excludes damage to a pack's own list of its chunks, and
     to a chunk that is intact in another pack.
     """
+    kind: EntryKind | None = None
+    """None if the commit can't be read."""
 
     @property
     def ok(self) -> bool:
@@ -147,7 +150,7 @@ def verify_snapshot(
                 break
         for digest in left:
             run.report(ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location))
-    return run.result(ref)
+    return run.result(ref, kind_of(commit) if commit else None)
 
 
 class Verification:
@@ -205,7 +208,7 @@ class Verification:
         different = {problem.message: problem for problem in self._problems}
         return tuple(different[message] for message in sorted(different))
 
-    def result(self, ref: SnapshotRef) -> VerifyResult:
+    def result(self, ref: SnapshotRef, kind: EntryKind | None) -> VerifyResult:
         return VerifyResult(
             ref=ref,
             problems=self.problems,
@@ -215,6 +218,7 @@ class Verification:
             chunks_read=self.chunks_read,
             bytes_read=self.bytes_read,
             harm=tuple(self._harm),
+            kind=kind,
         )
 
     def check_indexes(self, commit: Commit) -> None:

@@ -64,16 +64,19 @@ def verify_repository(
 
     def note(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         if problems := run.check_tree(tree):
-            intact[ref] = False
-        if any(map(is_loss, problems)):
-            lost.add(ref)
+            affected = [ref] if isinstance(tree, IntegrityError) else tree.entries
+            intact.update(dict.fromkeys(affected, False))
+            if any(map(is_loss, problems)):
+                lost.update(affected)
 
-    def judge(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
-        for use in () if isinstance(tree, IntegrityError) else tree.uses:
+    def judge(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        if isinstance(tree, IntegrityError):
+            return
+        for use in tree.uses:
             if use.pack.digest in run.unreadable and run.unreadable.mask(use.pack)[use.entries].any():
-                intact[ref] = False
+                intact.update(dict.fromkeys(tree.entries, False))
                 if run.lost_chunks.mask(use.pack)[use.entries].any():
-                    lost.add(ref)
+                    lost.update(tree.entries)
 
     scan_usage(refs, packs, note, threads=threads, on_damage=run.report)
     _check_all_packs(run, packs)

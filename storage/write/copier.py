@@ -3,16 +3,21 @@
 The snapshot's files and process memories are read back in address order and stored again, as in a take;
 chunks that the job's previous snapshot there has are not stored twice. The commit comes last and keeps the
 snapshot's id: an interrupted copy leaves no partial snapshot and can be rerun.
+
+Successive versions of weights share trees, and so do their copies: such a tree is copied once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
+from cw_snapshot.storage.backends.layout import mark_name
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import SameRepositoryError
-from cw_snapshot.storage.format.commit import Commit, node_manifests
+from cw_snapshot.storage.errors import IntegrityError, SameRepositoryError, SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, node_manifests
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -62,6 +67,8 @@ class SnapshotCopier:
         self._threads = threads
         self._worker_init = worker_init
         self._limits = limits
+        self._copies: dict[str, tuple[ManifestRef, SnapshotRef]] = {}
+        """By the digest of a tree of weights in the source: its copy, and an entry of the target with it."""
 
     def has(self, commit: Commit) -> bool:
         """Return whether the target repository already has this snapshot."""
@@ -74,8 +81,9 @@ class SnapshotCopier:
         """
         checks, stats = NodeChecks(packs_exist=True), WriteStats()
         before = previous_commit(self._target, commit.job)
-        groups = _groups_of(commit)
-        made: dict[int, ManifestRef] = {}
+        shared = self._shared_trees(commit, before)
+        groups = [group for group in _groups_of(commit) if group[0] not in shared]
+        made = {tree: copy for tree, (copy, _) in shared.items()}
         for group in groups:
             claimed = LocalBroker(ChunkIndex(()))
             for tree in group:
@@ -91,9 +99,40 @@ class SnapshotCopier:
         refs = [made[tree] for tree in sorted(made)]
         nodes = node_manifests([node.node for node in commit.nodes], refs, groups)
         copied = replace(commit, nodes=nodes, indexes=tuple(ref.index for ref in refs if ref.index))
+        # No prune frees a shared tree while an entry names it.
+        checks.packs_exist &= all(map(self._is_sound, {holder for _, holder in shared.values()}))
         # False means that a concurrent copy finished first. Both are complete.
-        add_commit_safely(self._target, copied, relied_on=checks)
+        if add_commit_safely(self._target, copied, relied_on=checks):
+            self._note_copy(commit, copied)
         return stats
+
+    def _shared_trees(
+        self, commit: Commit, before: Commit | None
+    ) -> dict[int, tuple[ManifestRef, SnapshotRef]]:
+        """Return by number the trees of `commit` that the target has already, as `_copies` holds them.
+
+        :param before: the target's last entry of that name, which an earlier run may have copied.
+        """
+        if kind_of(commit) is not EntryKind.WEIGHTS:
+            return {}
+        if before is not None and commit.nodes and commit.nodes[0].digest not in self._copies:
+            with suppress(IntegrityError, SnapshotNotFoundError):
+                self._note_copy(self._source.read_commit(before.ref), before)
+        digests = enumerate(node.digest for node in commit.nodes)
+        found = {tree: self._copies[digest] for tree, digest in digests if digest in self._copies}
+        sound = set(filter(self._is_sound, {holder for _, holder in found.values()}))
+        return {tree: copy for tree, copy in found.items() if copy[1] in sound}
+
+    def _note_copy(self, original: Commit, copy: Commit) -> None:
+        names = [node.node for node in original.nodes]
+        if kind_of(original) is EntryKind.WEIGHTS and names == [node.node for node in copy.nodes]:
+            for theirs, ours in zip(original.nodes, copy.nodes, strict=True):
+                self._copies[theirs.digest] = ours.ref, copy.ref
+
+    def _is_sound(self, ref: SnapshotRef) -> bool:
+        """Return whether the target has this entry, and has not marked it as bad."""
+        head = self._target.backend.head
+        return head(ref.name) is not None and head(mark_name(ref.job, ref.snapshot)) is None
 
     def _open_sequential(self, reader: TreeReader) -> SequentialReader:
         return SequentialReader(
@@ -103,6 +142,8 @@ class SnapshotCopier:
 
 def _groups_of(commit: Commit) -> list[list[int]]:
     """Return the numbers of the trees that share their chunks in the copy: as in the take, if known."""
+    if kind_of(commit) is not EntryKind.SNAPSHOT:  # each is read, and in weights kept, without the others
+        return [[tree] for tree in range(len(commit.nodes))]
     groups: dict[object, list[int]] = {}
     for tree, node in enumerate(commit.nodes):
         groups.setdefault(node.peers or tree // _GROUP_SIZE, []).append(tree)
