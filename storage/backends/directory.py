@@ -1,9 +1,9 @@
 """A repository in a directory, on a local or a shared file system.
 
 Each object is a file, with the object's name as its path below the repository's directory. Files have mode
-0600, and directories 0700. A file is written under a temporary name, fsynced, and renamed into place; then
-its directory is fsynced. Temporary files live in `.tmp`, which is not a valid object name; those that a crash
-left behind are deleted when they are old.
+0600, and directories 0700, unless the owner lets others read (see `readers.py`). A file is written under a
+temporary name, fsynced, and renamed into place; then its directory is fsynced. Temporary files live in
+`.tmp`, which is not a valid object name; those that a crash left behind are deleted when they are old.
 
 `put_if_absent`, which must not replace a file, makes a hard link instead of renaming. Without hard links
 (BeeGFS before 7.4, many FUSE file systems), it renames under a lock. Subdirectories are held open by
@@ -24,6 +24,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
+from cw_snapshot.storage.backends.readers import Readers, readers_of
 from cw_snapshot.storage.backends.safe_open import descriptor_path, open_in
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
@@ -175,12 +176,12 @@ class DirectoryBackend(Backend):
                 renamed.unlink()
 
     @contextmanager
-    def _temporary_file(self) -> Iterator[tuple[Path, int]]:
+    def _temporary_file(self, root: Path | None = None) -> Iterator[tuple[Path, int]]:
         """Create a temporary file, and yield its path and descriptor. The caller closes the descriptor; the
         file is unlinked on exit.
         """
         self._check_root()
-        with self._safe_path(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
+        with self._safe_path(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", root, make=True) as path:
             try:
                 yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             finally:
@@ -195,9 +196,17 @@ class DirectoryBackend(Backend):
         """
         check_name(name)
         self._check_root()
-        with self._safe_path(name, make=True) as target:
-            with self._temporary_file() as (temporary, descriptor):
+        with ExitStack() as opened:
+            # Opened once, so that the file goes into the directory whose readers it admits.
+            folder = os.open(self._root, _FOLDER)
+            opened.callback(os.close, folder)
+            root = descriptor_path(folder)
+            readers = readers_of(root)
+            target = opened.enter_context(self._safe_path(name, root, make=True, readers=readers))
+            with self._temporary_file(root) as (temporary, descriptor):
                 try:
+                    if readers:
+                        readers.admit(descriptor)
                     if self._sweep_once.acquire(blocking=False):  # never released: once is enough
                         self._remove_stale(temporary.parent, os.fstat(descriptor).st_mtime)
                     _write(descriptor, data)
@@ -265,15 +274,20 @@ class DirectoryBackend(Backend):
             raise StoreUnreachableError(store=self.location, what="the directory is not there")
 
     @contextmanager
-    def _safe_path(self, name: str, *, make: bool = False) -> Iterator[Path]:
+    def _safe_path(
+        self, name: str, root: Path | None = None, *, make: bool = False, readers: Readers | None = None
+    ) -> Iterator[Path]:
         """Yield a path to the object `name` that leads through an open descriptor of its directory
         (/proc/self/fd/N/…), so that nobody can replace a directory on the way with a symbolic link meanwhile.
 
+        :param root: the path through a descriptor of the repository's directory, if that is open already.
         :param make: create and fsync missing directories below the repository's own.
+        :param readers: who shall be able to read these directories. Existing ones are checked too: their
+            maker may have been killed before it admitted anybody.
         """
         *folders, last = name.split("/")
         with ExitStack() as opened:
-            descriptor = os.open(self._root, _FOLDER)
+            descriptor = os.open(root or self._root, _FOLDER)
             opened.callback(os.close, descriptor)
             for folder in folders:
                 parent = descriptor_path(descriptor)
@@ -283,6 +297,8 @@ class DirectoryBackend(Backend):
                     _fsync_directory(parent)
                 descriptor = open_in(parent, folder, _FOLDER)
                 opened.callback(os.close, descriptor)
+                if readers:
+                    readers.admit(descriptor)
             yield descriptor_path(descriptor) / last
 
     def _remove_stale(self, folder: Path, now: float) -> None:
