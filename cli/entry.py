@@ -1,7 +1,8 @@
 """The console script: restarts the interpreter in isolated mode before importing any of our code.
 
 The engine runs as root in folders and environments of other people's jobs. Isolated mode (-I)
-ignores PYTHONPATH and the current folder, so that no `yaml.py` of a job runs as root.
+ignores PYTHONPATH and the current folder, so that no `yaml.py` of a job runs as root. It also ignores the
+user's packages, so an ordinary user who has installed ours there stays in the first interpreter.
 """
 
 from __future__ import annotations
@@ -25,6 +26,20 @@ def _open_closed_streams() -> None:
             os.fstat(fd)
         except OSError:
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # the lowest free number: fd
+
+
+def _is_users_installation() -> bool:
+    """Return whether an ordinary user runs a copy that isolated mode would not find (`pip install --user` or
+    `--target`). An editable installation has no folder `native` beside its code, and is found.
+    """
+    if os.geteuid() == 0:
+        return False
+    import site  # late: root imports nothing more before it is isolated
+    from pathlib import Path
+
+    package = Path(__file__).parents[1]
+    known = {Path(folder).resolve() for folder in site.getsitepackages()}
+    return (package / "native").is_dir() and package.parent.resolve() not in known
 
 
 def _end(status: int) -> None:
@@ -56,7 +71,8 @@ def main() -> None:
             # Defer interrupts until a command starts (cli/base/command.py). Interpreter startup and some
             # imports would turn them into other errors.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-            os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
+            if not _is_users_installation():
+                os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         gc.disable()  # until a command starts: imports make many objects and little garbage
         from cw_snapshot.cli.base.lazy_dataclasses import compile_methods_lazily
 

@@ -1,4 +1,4 @@
-"""`cw-snapshot list`: list snapshots."""
+"""`cw-snapshot list`: list snapshots, checkpoints and versions of weights."""
 
 from __future__ import annotations
 
@@ -8,19 +8,26 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.tables import print_table, size_text
+from cw_snapshot.cli.base.tables import print_table, size_text, truncate
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
+_HEADS = ("SNAPSHOT", "JOB", "NAME", "MARKS", "INCARNATION", "NODES", "PROCESSES", "SIZE", "STORED", "PAUSE")
+_TENSOR_HEADS = ("ID", "NAME", "KIND", "LABEL", "MARKS", "RANKS", "TENSORS", "SIZE", "STORED")
+_LONGEST_LABEL = 40
+
 
 def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
-    """Return a snapshot as `list --json` and `show --json` report it."""
-    return {
+    """Return an entry as `list --json` and `show --json` report it."""
+    kind = kind_of(commit)
+    document = {
         "job": commit.job,
         "snapshot": commit.snapshot,
+        "kind": kind.value,
         "name": commit.name,
         "pinned": pinned,
         "marked": marked,
@@ -29,6 +36,28 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
         "nodes": [n.node for n in commit.nodes],
         "summary": {k: v for k, v in commit.summary.items() if k != "job"},
     }
+    if kind is EntryKind.SNAPSHOT:
+        return document
+    return {**document, "nodes": [], "summary": tensor_summary(commit)}
+
+
+def _marks(**marks: bool) -> str:
+    return ", ".join(word for word, true in marks.items() if true) or "-"
+
+
+def _tensor_row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...]:
+    summary = tensor_summary(commit)
+    return (
+        commit.snapshot,
+        commit.job,
+        kind_of(commit).value,
+        truncate(summary.get("label") or "-", _LONGEST_LABEL),
+        _marks(pinned=pinned, bad=marked),
+        str(summary.get("ranks", "?")),
+        str(summary.get("tensors", "?")),
+        size_text(summary.get("tensor_bytes", 0)),
+        size_text(summary.get("stored_bytes", 0)),
+    )
 
 
 def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[str, ...]:
@@ -37,12 +66,11 @@ def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[st
     taken = summary_of(commit).get("take", {})
     pages = taken.get("pages", {})
     pause = taken.get("pause_seconds")
-    marks = {"pinned": pinned, "bad": marked, "recoverable": draft}
     return (
         commit.snapshot,
         commit.job,
         commit.name or "-",
-        ", ".join(word for word, true in marks.items() if true) or "-",
+        _marks(pinned=pinned, bad=marked, recoverable=draft),
         str(commit.incarnation),
         str(len(commit.nodes)),
         str(summary_of(commit).get("processes", "?")),
@@ -60,6 +88,9 @@ def list_command(context: CommandContext, job: str | None) -> int:
 
     A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it. One marked as
     recoverable is not durable: it is in the nodes' caches, and only a recovery can use it.
+
+    Checkpoints and versions of weights follow in a table of their own. Their name serves as JOB and their id
+    as SNAP, here and in `show`, `verify`, `rm`, `pin`, `repo prune` and `repo copy`.
     """
     from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots, in_order_with_cached
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -79,21 +110,18 @@ def list_command(context: CommandContext, job: str | None) -> int:
     commits, notes = timeline(ordered), clock_notes(ordered, now) + caches.notes
 
     def text() -> None:
-        heads = (
-            "SNAPSHOT",
-            "JOB",
-            "NAME",
-            "MARKS",
-            "INCARNATION",
-            "NODES",
-            "PROCESSES",
-            "SIZE",
-            "STORED",
-            "PAUSE",
-        )
-        print_table(
-            heads, [_row(c, pinned=c.ref in pinned, marked=c.ref in bad, draft=c in drafts) for c in commits]
-        )
+        rows, tensor_rows = [], []
+        for c in commits:
+            if kind_of(c) is EntryKind.SNAPSHOT:
+                rows.append(_row(c, pinned=c.ref in pinned, marked=c.ref in bad, draft=c in drafts))
+            else:
+                tensor_rows.append(_tensor_row(c, pinned=c.ref in pinned, marked=c.ref in bad))
+        if rows or not tensor_rows:
+            print_table(_HEADS, rows)
+        if rows and tensor_rows:
+            click.echo()
+        if tensor_rows:
+            print_table(_TENSOR_HEADS, tensor_rows)
 
     document = {
         "snapshots": [

@@ -24,6 +24,7 @@ from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
 
 if TYPE_CHECKING:
@@ -56,11 +57,14 @@ class _CopyResult:
     """`copied`, `present` or `failed`."""
     stats: WriteStats
     error: CwError | None = None
+    kind: EntryKind | None = None
+    """None if the commit can't be read."""
 
     def to_json(self) -> dict[str, Any]:
         return {
             "job": self.ref.job,
             "snapshot": self.ref.snapshot,
+            "kind": self.kind and self.kind.value,
             "outcome": self.outcome,
             "seen_bytes": self.stats.seen_bytes,
             "new_bytes": self.stats.new_bytes,
@@ -136,7 +140,7 @@ def copy_command(
 
     A snapshot keeps its id, job, name and time. Snapshots already in the target are skipped, so you can rerun
     an interrupted copy unchanged. All data is verified as it is read. Damaged snapshots are skipped and
-    reported at the end.
+    reported at the end. Checkpoints and weights are copied the same way.
 
     \b
     cw-snapshot repo copy latest:llama --to-repo s3://bucket/backup
@@ -172,18 +176,21 @@ def copy_command(
             source, target, open_writer, threads=settings.threads, worker_init=yield_to_job, limits=limits
         )
         for number, ref in enumerate(refs, 1):
+            kind = None
             try:
                 commit = source.read_commit(ref)
+                kind = kind_of(commit)
                 if copier.has(commit):
-                    outcomes.append(_CopyResult(ref, "present", WriteStats()))
+                    outcomes.append(_CopyResult(ref, "present", WriteStats(), kind=kind))
                     continue
                 _warn_of_name(target, commit.name)
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
                 total = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
+                total = total or tensor_summary(commit).get("tensor_bytes", 0)
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
-                    outcomes.append(_CopyResult(ref, "copied", copier.copy(commit)))
+                    outcomes.append(_CopyResult(ref, "copied", copier.copy(commit), kind=kind))
             except IntegrityError as error:  # the others may be intact
-                outcomes.append(_CopyResult(ref, "failed", WriteStats(), error))
+                outcomes.append(_CopyResult(ref, "failed", WriteStats(), error, kind))
             except CwError as error:
                 done = [o.ref for o in outcomes if o.outcome == "copied"]
                 error.evidence += [f"copied before: {r.job}/{r.snapshot}" for r in done]

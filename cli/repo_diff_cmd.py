@@ -83,7 +83,14 @@ def _print(first: Commit, second: Commit, found: SnapshotDiff) -> None:
     )
 
 
-@command("diff", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
+@command(
+    "diff",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    ExitCode.INTEGRITY,
+    ExitCode.UNREACHABLE,
+    meanings={ExitCode.REFUSED: "one of the two is a checkpoint or a version of weights"},
+)
 @settings_options("repository", "threads")
 @click.option("--secrets", is_flag=True, help="Also show values that look secret.")
 @click.argument("first", metavar="SNAP")

@@ -14,7 +14,6 @@ from cw_snapshot.cli.base.command import (
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.settings import parse_size
-from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -37,6 +36,9 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
 
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
     the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
+
+    An ordinary user can create one with --repo, for checkpoints and weights, and use `list`, `show`,
+    `verify`, `rm`, `pin`, `unpin` and all `repo` commands on it.
     """
     from cw_snapshot.coordinator.open_repository import configured_keys, repository_url
     from cw_snapshot.storage.backends.urls import open_backend
@@ -48,7 +50,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
     except ValueError as error:
         what = f"--chunk-size must be a power of two from 4KiB to 1MiB, such as 256KiB, not {chunk_size}"
         raise UsageError(what=what) from error
-    require_root()
+    context.require_repository_rights()
     url = repository_url(context.settings)
     keys = configured_keys(context.settings)
     if keys and not encrypt:
@@ -65,7 +67,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
         for path in (context.settings.key_file, context.settings.passphrase_file):
             if path is not None and path.stat().st_mode & 0o077:
                 note(f"warning: others can read {path}; fix: chmod 600 {path}")
-    else:
+    elif not context.own_repository:  # a user can't put memory images there
         note(
             "Memory images hold secrets: anyone who can read this repository can read the memory of its "
             "jobs. `repo init --encrypt` creates an encrypted one."

@@ -143,7 +143,8 @@ def prune_command(
     """Delete old snapshots according to retention rules, and free data that no snapshot needs.
 
     Without a --keep rule no snapshot is deleted. A snapshot stays if any rule keeps it, if it is pinned,
-    or if it is the newest of its job.
+    or if it is the newest of its job. The rules apply to the checkpoints or weights under each name too; a
+    version that stays keeps the keyframe and patches that it needs.
 
     Space is freed in two steps, so that takes and restores can run at the same time: one prune marks unused
     data for deletion, and a prune at least --free-after later frees it. Run it regularly. A take that lasts
@@ -188,7 +189,8 @@ def prune_command(
     document = {
         "dry_run": dry_run,
         "snapshots": [
-            {"job": v.ref.job, "snapshot": v.ref.snapshot, "kept": list(v.reasons)} for v in result.decisions
+            {"job": v.ref.job, "snapshot": v.ref.snapshot, "kind": v.kind.value, "kept": list(v.reasons)}
+            for v in result.decisions
         ],
         "deleted": [f"{ref.job}/{ref.snapshot}" for ref in result.removed],
         "freed_packs": 0 if versioned else result.deleted,

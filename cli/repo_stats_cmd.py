@@ -10,9 +10,16 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.catalog.kinds import EntryKind
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.maintenance.stats import RepositoryStats, SpaceUsage
+
+_COUNTS = {
+    EntryKind.SNAPSHOT: "{} snapshots of {} jobs",
+    EntryKind.CHECKPOINT: "{} checkpoints under {} names",
+    EntryKind.WEIGHTS: "{} versions of weights under {} names",
+}
 
 
 def _saved(before: int, after: int) -> str:
@@ -21,8 +28,16 @@ def _saved(before: int, after: int) -> str:
 
 def _print(stats: RepositoryStats) -> None:
     total = stats.total
-    click.echo(f"{total.snapshots} snapshots of {len(stats.jobs)} jobs")
-    click.echo(f"memory of the jobs   {size_text(total.raw_bytes):>10}")
+    counts = []
+    for kind, words in _COUNTS.items():
+        usages = [usage for job, usage in stats.jobs.items() if stats.kinds[job] is kind]
+        if usages or (kind is EntryKind.SNAPSHOT and not stats.jobs):
+            counts.append(words.format(sum(usage.snapshots for usage in usages), len(usages)))
+    click.echo(", ".join(counts))
+    tensors = set(stats.kinds.values()) - {EntryKind.SNAPSHOT}
+    click.echo(
+        f"{'memory and tensors' if tensors else 'memory of the jobs'}   {size_text(total.raw_bytes):>10}"
+    )
     click.echo(f"- zero pages         {_saved(total.raw_bytes, total.data_bytes)}")
     click.echo(f"- common to ranks    {_saved(total.data_bytes, total.snapshot_bytes)}")
     click.echo(f"- in other snapshots {_saved(total.snapshot_bytes, total.unique_bytes)}")
@@ -30,13 +45,17 @@ def _print(stats: RepositoryStats) -> None:
     click.echo(f"stored               {size_text(total.stored_bytes):>10}")
     click.echo(f"garbage              {size_text(stats.garbage_bytes):>10}")
     click.echo(f"everything           {size_text(stats.object_bytes):>10}\n")
-    heads = ("JOB", "SNAPSHOTS", "MEMORY", "UNIQUE", "STORED")
-    print_table(heads, [_row(job, usage) for job, usage in stats.jobs.items()])
+    if tensors:
+        rows = [(job, stats.kinds[job].value, *_cells(usage)) for job, usage in stats.jobs.items()]
+        print_table(("NAME", "KIND", "ENTRIES", "SIZE", "UNIQUE", "STORED"), rows)
+    else:
+        rows = [(job, *_cells(usage)) for job, usage in stats.jobs.items()]
+        print_table(("JOB", "SNAPSHOTS", "MEMORY", "UNIQUE", "STORED"), rows)
 
 
-def _row(job: str, usage: SpaceUsage) -> tuple[str, ...]:
+def _cells(usage: SpaceUsage) -> tuple[str, ...]:
     sizes = (usage.raw_bytes, usage.unique_bytes, usage.stored_bytes)
-    return (job, str(usage.snapshots), *map(size_text, sizes))
+    return (str(usage.snapshots), *map(size_text, sizes))
 
 
 @command("stats", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -45,7 +64,8 @@ def stats_command(context: CommandContext) -> int:
     """Show what the repository holds and where it saves space.
 
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
-    each job's row. `repo prune` frees garbage; running takes also account for some.
+    each job's row. `repo prune` frees garbage; running takes also account for some. A keyframe or patch that
+    several versions of weights share counts once.
     """
     from cw_snapshot.storage.maintenance.stats import measure_repository
 
@@ -54,7 +74,9 @@ def stats_command(context: CommandContext) -> int:
         **asdict(stats.total),
         "object_bytes": stats.object_bytes,
         "garbage_bytes": stats.garbage_bytes,
-        "jobs": [{"job": job, **asdict(usage)} for job, usage in stats.jobs.items()],
+        "jobs": [
+            {"job": job, "kind": stats.kinds[job].value, **asdict(usage)} for job, usage in stats.jobs.items()
+        ],
         "problems": [problem.message for problem in stats.problems],
     }
     context.answer("repo-stats", document, lambda: _print(stats))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,6 +16,10 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.format.commit import Commit
 
 _LONGEST_COMMAND = 100
 
@@ -75,6 +79,26 @@ def _hide_net_key(tree: Mapping[str, Any]) -> None:
                 process["environment"][index] = f"{NET_KEY}={HIDDEN}"
 
 
+def _show_tensors(context: CommandContext, commit: Commit, *, pinned: bool, marked: bool) -> None:
+    summary = tensor_summary(commit)
+
+    def text() -> None:
+        label = f", label {summary['label']}" if summary.get("label") else ""
+        click.echo(printable(f"{commit.snapshot} of {commit.job}: {kind_of(commit).phrase}{label}"))
+        click.echo(
+            f"written {commit.created:%Y-%m-%d %H:%M:%S} UTC"
+            + printable(f" by {summary.get('ranks', '?')} ranks of {summary.get('owner', '?')}")
+            + (", pinned" if pinned else "")
+            + (", marked as bad: it is damaged" if marked else "")
+        )
+        size, stored = size_text(summary.get("tensor_bytes", 0)), size_text(summary.get("stored_bytes", 0))
+        click.echo(
+            printable(f"{summary.get('tensors', '?')} tensors, {size}; it added {stored} to the store")
+        )
+
+    context.answer("show", {**describe(commit, pinned=pinned, marked=marked), "trees": {}}, text)
+
+
 @command("show", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 @click.option("--environment", is_flag=True, help="Also show the environment of the job's root process.")
@@ -83,7 +107,8 @@ def _hide_net_key(tree: Mapping[str, Any]) -> None:
 def show_command(context: CommandContext, environment: bool, secrets: bool, snapshot: str) -> None:
     """Show what is in SNAP: processes, memory, files and sockets.
 
-    Values that look secret in environments and command lines are hidden.
+    Values that look secret in environments and command lines are hidden. Of a checkpoint or a version of
+    weights, it shows the label and the sizes.
     """
     from cw_snapshot.coordinator.inspect.tree_document import tree_documents
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -93,6 +118,9 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
     commit = repository.read_commit(repository.find(snapshot))
     pinned = is_pinned(repository, commit.ref)
     marked = commit.ref in bad_snapshots(repository, commit.job)
+    if kind_of(commit) is not EntryKind.SNAPSHOT:
+        _show_tensors(context, commit, pinned=pinned, marked=marked)
+        return
     with (
         audit.on_repository(context.settings, "reveal", repository, commit.ref) if secrets else nullcontext()
     ):

@@ -24,7 +24,7 @@ from cw_snapshot.cli import main as command_line
 from cw_snapshot.cli.base import result_pickles, user_limits
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.cli.base.command import report_error, wants_json
-from cw_snapshot.cli.base.user_rules import OnlyForRootError, UserRequest, check
+from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY, OnlyForRootError, UserRequest, check
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import caller_confinement, local_socket
 from cw_snapshot.coordinator.records import audit, requester
@@ -93,7 +93,9 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
         if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
             "/"
         ):
-            raise OnlyForRootError(what=f"another {name} than the agent's")
+            own = name == "CW_SNAPSHOT_REPOSITORY" and request.words[0] in ON_OWN_REPOSITORY
+            hints = ["to work on it with your own rights, name it with --repo"] if own else []
+            raise OnlyForRootError(what=f"another {name} than the agent's", evidence=hints)
     os.environ |= {name: value for name, value in request.environment.items() if _PASSED.fullmatch(name)}
     if not settings.strict_start and _STRICT in request.environment:  # a user can't turn it off
         os.environ[_STRICT] = request.environment[_STRICT]

@@ -12,6 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.errors import (
     ChunkDamagedError,
     IntegrityError,
@@ -44,12 +45,17 @@ def random_seed() -> int:
     return secrets.randbits(32)
 
 
-def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> str:
+def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool, tensors: bool) -> str:
     """Return the fix to print for a problem that a verification found. The error's own fix advises verifying,
     which has just been done.
     """
     if not isinstance(problem, _DAMAGED_DATA) and type(problem) is not IntegrityError:
         return problem.fix
+    if tensors:
+        return (
+            "`cw-snapshot repo verify --read-data --mark` marks all damaged entries, and keeps new ones from "
+            "relying on damaged packs. Load a sound checkpoint; restart a publisher, which writes a keyframe."
+        )
     if not marked:
         return (
             "`cw-snapshot repo verify --read-data --mark` marks all damaged snapshots, and keeps new ones "
@@ -62,15 +68,18 @@ def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> st
     ) + ("" if everything else " `cw-snapshot repo verify --read-data --mark` checks everything else.")
 
 
-def print_problems(problems: Sequence[CwError], *, marked: bool, everything: bool = False) -> None:
+def print_problems(
+    problems: Sequence[CwError], *, marked: bool, everything: bool = False, tensors: bool = False
+) -> None:
     """Print the problems, and each distinct fix once.
 
     :param marked: the command was given --mark.
     :param everything: it has read all data of the repository.
+    :param tensors: it has checked a checkpoint or a version of weights.
     """
     for problem in problems:
         click.echo(f"  {problem.message}")
-    fixes = (_fix_after_verify(problem, marked=marked, everything=everything) for problem in problems)
+    fixes = (_fix_after_verify(p, marked=marked, everything=everything, tensors=tensors) for p in problems)
     for fix in dict.fromkeys(fixes):
         click.echo(f"Fix: {fix}")
 
@@ -82,7 +91,8 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
         f"  {result.manifests} manifests, {result.packs} packs, {result.chunks} chunks; "
         f"{result.chunks_read} chunks read back ({size_text(result.bytes_read)})"
     )
-    print_problems(result.problems, marked=marked)
+    tensors = result.kind not in (None, EntryKind.SNAPSHOT)
+    print_problems(result.problems, marked=marked, tensors=tensors)
 
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -128,6 +138,7 @@ def verify_command(context: CommandContext, sample: str, seed: int | None, mark:
     document = {
         "job": result.ref.job,
         "snapshot": result.ref.snapshot,
+        "kind": result.kind and result.kind.value,
         "ok": result.ok,
         "manifests": result.manifests,
         "packs": result.packs,

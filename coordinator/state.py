@@ -82,9 +82,10 @@ def make_private_dir(folder: Path) -> Path:
     return folder
 
 
-def require_root() -> None:
+def require_root(hint: str = "") -> None:
+    """Raise `NotPermittedError` for any other user, with `hint` as its evidence."""
     if os.geteuid() != 0:
-        raise NotPermittedError()
+        raise NotPermittedError(evidence=[hint] if hint else [])
 
 
 def write_json(path: Path, document: Any, *, durable: bool = True) -> None:

@@ -48,6 +48,8 @@ class Snapshot:
     created: datetime
     nodes: list[str]
     summary: dict[str, Any] = field(repr=False)
+    kind: str = "snapshot"
+    """`snapshot`, `checkpoint` or `weights`. Only a snapshot can be restored."""
 
 
 @dataclass(frozen=True, slots=True)

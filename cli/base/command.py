@@ -8,8 +8,8 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
     from cw_snapshot.storage.catalog.repository import Repository
 
+_NAME_A_REPOSITORY = "to work on a repository of your own instead, name it with --repo"
 
 # gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
 
@@ -67,6 +68,15 @@ class CommandContext:
     json: bool = False
     config: Path | None = None
     """The configuration file that --config names; None for the default one."""
+    own_repository: bool = False
+    """Whether an ordinary user works on a repository that they have named. The store decides what they may
+    do there.
+    """
+
+    def require_repository_rights(self) -> None:
+        """Raise an error unless this is root, or a user who has named a repository."""
+        if not self.own_repository:
+            require_root(_NAME_A_REPOSITORY if _needs_only_repository() else "")
 
     def store(self) -> JobRecords:
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -85,7 +95,7 @@ class CommandContext:
         from cw_snapshot.coordinator.records.user_repository import UserRepository
         from cw_snapshot.storage.errors import KeyNeededError
 
-        require_root()
+        self.require_repository_rights()
         try:
             repository = open_repository(self.settings)
         except KeyNeededError:
@@ -315,8 +325,10 @@ def settings_options(*names: str) -> Decorator:
             as_json = values.pop("json")
             if (output := click.get_current_context().find_object(CommandOutput)) is not None:
                 output.as_json = as_json
-                if os.geteuid() != 0 and (status := _ask_agent(output)) is not None:
+                if os.geteuid() != 0 and (status := _ask_agent(output, overrides, config)) is not None:
                     return status
+            if own := _own_settings(overrides, config):
+                return function(CommandContext(own, as_json, config, own_repository=True), **values)
             context = CommandContext(load_settings(os.environ, overrides, config), as_json, config)
             if os.geteuid() == 0:
                 secure_state_dir(context.settings.state_dir)
@@ -335,12 +347,43 @@ def settings_options(*names: str) -> Decorator:
     return decorate
 
 
-def _ask_agent(output: CommandOutput) -> int | None:
+def _needs_only_repository() -> bool:
+    from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY
+
+    running = click.get_current_context(silent=True)
+    return running is not None and running.find_root().invoked_subcommand in ON_OWN_REPOSITORY
+
+
+def _own_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings | None:
+    """Return the settings of an ordinary user's command on a repository that they have named, or None for any
+    other command. The machine's configuration file and cluster are left out: their keys and caches belong to
+    the machine's repository.
+    """
+    if os.geteuid() == 0 or not _needs_only_repository():
+        return None
+    if config is None and "CW_SNAPSHOT_CONFIG" not in os.environ:
+        config = Path(os.devnull)
+    settings = load_settings(os.environ, overrides, config)
+    return replace(settings, cluster=None) if settings.repository else None
+
+
+def _is_own_folder(repository: str) -> bool:
+    """Return whether this is the path of a repository that the caller has created."""
+    with suppress(OSError, ValueError):
+        return bool(repository) and (given_path(repository) / "config").stat().st_uid == os.geteuid()
+    return False
+
+
+def _ask_agent(output: CommandOutput, overrides: Mapping[str, Any], config: Path | None) -> int | None:
     """Run an ordinary user's command through the agent and return its exit status. Return None if there is no
-    agent, or users may not run this command.
+    agent, users may not run this command, or it is meant for a repository of their own.
     """
     from cw_snapshot.cli.base import user_client, user_rules
 
+    # The variable alone does not tell: sites set it for everybody, to the agent's repository.
+    own = overrides.get("repository") or config or _is_own_folder(os.getenv("CW_SNAPSHOT_REPOSITORY", ""))
+    if own and _needs_only_repository():
+        return None
     words = arguments()
     path = user_client.find_socket() if words and words[0] in user_rules.ALLOWED else None
     return user_client.ask(path, words, output) if path else None

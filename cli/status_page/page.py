@@ -59,6 +59,7 @@ def render(found: StatusOverview) -> bytes:
         *cluster_sections.recoveries(found),
         _totals(found),
         *_jobs(found),
+        *_series(found),
     )
     page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
     return f"<!doctype html>\n{page}\n".encode()
@@ -191,6 +192,23 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
         if level is RiskLevel.RISK:
             yield from _running(found)
     yield tag("p.dim", "No job matches.", id="nothing", hidden="")
+
+
+def _series(found: StatusOverview) -> Iterator[Html]:
+    """Yield the section with the newest good checkpoint or version of weights under each name."""
+    rows = []
+    for name, entries in found.series.items():
+        newest = next((entry for entry in reversed(entries) if not entry.failed), entries[-1])
+        bad = sum(entry.failed for entry in entries)
+        marks = tag("b.failed", f" {bad} of the last {len(entries)} marked bad") if bad else ""
+        cells = (tag("b", name), newest.kind, f"{span_text(found.at - newest.at)} ago")
+        sizes = (_size(newest.seen), _size(newest.stored))
+        last = tag("td", truncate(newest.text, LONGEST), " ", tag("code", newest.id), marks)
+        rows.append(tag("tr", *(tag("td", cell) for cell in (*cells, *sizes)), last))
+    if rows:
+        heads = tag("tr", *(tag("th", t) for t in ("Name", "Kind", "Newest", "Size", "Written", "Label")))
+        table = tag("div.card", tag("div.more", tag("table", heads, *rows)))
+        yield tag("section", tag("h2", "Checkpoints and weights"), table, id="series")
 
 
 def _job(rated: Risk, now: float, window: int) -> Html:

@@ -57,6 +57,7 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
 from cw_snapshot.snapshot.native import tool
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
@@ -152,9 +153,9 @@ def drill(
     repository = Repository(backend, opened.config, opened.opened_by)
     ref = repository.find(token)
     with _audited(settings, repository, ref):
-        return _drill(
-            repository.read_commit(ref), repository, settings, run_for, progress, same_step=same_step
-        )
+        commit = repository.read_commit(ref)
+        require_kind(commit, EntryKind.SNAPSHOT)
+        return _drill(commit, repository, settings, run_for, progress, same_step=same_step)
 
 
 @contextmanager

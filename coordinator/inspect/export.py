@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.export.folder import CriuExport
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ZERO, Extents
@@ -84,6 +85,7 @@ def export_snapshot(
     :param nodes: the nodes to export; empty for all.
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
+    require_kind(commit, EntryKind.SNAPSHOT)
     check_targets(commit)  # its script would restore it on the host
     names = participant_names([node.node for node in commit.nodes])
     if unknown := sorted(set(nodes) - set(names)):

@@ -49,6 +49,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.storage.catalog.kinds import EntryKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,8 @@ class StatusOverview:
     """None if the cluster has no shared store."""
     warnings: list[str] = field(default_factory=list)
     """What endangers the cluster's jobs, each with its fix."""
+    series: dict[str, list[TimelineEvent]] = field(default_factory=dict)
+    """By name, the recent checkpoints or versions of weights, oldest first. They are no job's."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -114,6 +117,7 @@ class _OverviewReader:
         self._led: set[str] = set()
         self._nodes: dict[str, NodeOverview] = {}
         self._warnings: list[str] = []
+        self._series: dict[str, list[TimelineEvent]] = {}
 
     def with_records(self) -> _OverviewReader:
         """Return a reader that has read the records of jobs, operations and policies. A shared store is read
@@ -193,6 +197,7 @@ class _OverviewReader:
         outages.sort(key=lambda outage: (outage.since or now, outage.job))
         where, nodes = repository_name(self._settings) or "", list(self._nodes.values())
         texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
+        texts += [entry.text for entries in self._series.values() for entry in entries]
         clean = self._redact(where, self._pruning, *self._unread, *texts)
         return StatusOverview(
             records.host(),
@@ -206,6 +211,10 @@ class _OverviewReader:
             [replace(node, drained=clean[node.drained]) for node in nodes],
             self._health,
             self._warnings,
+            {
+                name: [replace(entry, text=clean[entry.text]) for entry in entries]
+                for name, entries in sorted(self._series.items())
+            },
         )
 
     @contextmanager
@@ -336,9 +345,14 @@ class _OverviewReader:
         else:
             for job in self._jobs.values():
                 job.snapshots = []
-        for name, snapshots, errors in found:
-            self._job(name).snapshots = snapshots
+        for name, entries, errors in found:
             self._unread += errors
+            snapshots = [entry for entry in entries if entry.kind == EntryKind.SNAPSHOT]
+            if others := [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]:
+                self._series[name] = others
+                if all(entry.outcome == "damaged" for entry in snapshots):  # their kind is unknown
+                    continue
+            self._job(name).snapshots = snapshots
             for snapshot in snapshots:
                 snapshot.at = self._begun.get(snapshot.id, snapshot.at)
 

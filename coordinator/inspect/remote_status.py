@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
 from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
@@ -80,7 +81,8 @@ def describe_error(error: Exception) -> str:
 def recent_snapshots(
     settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
 ) -> Iterator[tuple[str, list[TimelineEvent], list[str]]]:
-    """Yield each job's id, its recent snapshots in order, and the errors of those that can't be read.
+    """Yield each job's id, its recent snapshots in order, and the errors of those that can't be read. The
+    same for each name of checkpoints or weights; an event's `kind` tells them apart.
 
     :param running: the jobs to read first, each with the snapshot it was restored from.
     :param owners: the owner of each job that has a record here. Other owners' snapshots are left out.
@@ -119,6 +121,12 @@ def recent_snapshots(
 
 
 def _event(commit: Commit, outcome: str) -> TimelineEvent:
+    if (kind := kind_of(commit)) is not EntryKind.SNAPSHOT:
+        summary = tensor_summary(commit)
+        event = TimelineEvent(commit.snapshot, kind.value, commit.created.timestamp(), outcome)
+        event.text = str(summary.get("label") or "")
+        event.seen, event.stored = int(summary.get("tensor_bytes", 0)), int(summary.get("stored_bytes", 0))
+        return event
     taken = summary_of(commit).get("take") or {}
     pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
     event = TimelineEvent(

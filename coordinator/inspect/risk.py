@@ -37,7 +37,7 @@ class TimelineEvent:
 
     id: str
     kind: str
-    """`snapshot`, or the kind of the operation, such as `take`."""
+    """`snapshot`, `checkpoint`, `weights`, or the kind of the operation, such as `take`."""
     at: float
     outcome: str = "ok"
     """For an operation, its state as `status` shows it. For a snapshot: `ok`, `marked bad` or `damaged`."""

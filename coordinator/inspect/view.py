@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory import image_layout as imaged_memory
 from cw_snapshot.snapshot.memory.image_layout import DumpedMapping
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.read import page_diff
@@ -62,6 +63,8 @@ def load_views(
     pages.
     """
     commits = (first, second)
+    for commit in commits:
+        require_kind(commit, EntryKind.SNAPSHOT)
     readers = [[open_tree(repository, node.ref) for node in commit.nodes] for commit in commits]
     numbers = iter(page_diff.number_chunks([reader.chunks for own in readers for reader in own]))
     views = [

@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
@@ -60,6 +61,7 @@ def restore(
         raise UsageError(what="--files redirect needs a folder")
     executor.store.refuse_if_running(request.snapshot.job)
     commit = repository.read_commit(request.snapshot)
+    require_kind(commit, EntryKind.SNAPSHOT)
     check_targets(commit, request.into)
     if not request.is_placed:
         executor.check_restore(commit)

@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.documents import canonical
 from cw_snapshot.storage.format.commit import (
@@ -228,8 +229,11 @@ def _take(
 def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Repository) -> Commit | None:
     """Return the snapshot with which the job has most in common: its latest, or the one that it has since
     been restored from.
+
+    :raises WrongKindError: the job's id is the name of checkpoints or weights.
     """
-    last = previous_commit(repository, request.job)
+    if last := previous_commit(repository, request.job):
+        require_kind(last, EntryKind.SNAPSHOT)
     incarnation, restored = executor.origin(request)
     if last and restored and restored != last.snapshot and last.incarnation != incarnation:
         return previous_commit(repository, request.job, restored)

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionCandidate, RetentionDecision, RetentionPolicy
 from cw_snapshot.storage.catalog.retention import apply_retention as judge
@@ -34,7 +35,7 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
     """Return a job's snapshots, in the form in which the retention rules decide whether to keep them.
 
     A snapshot with a damaged commit is left out, and so is never deleted: its time is unknown, and a person
-    should inspect it.
+    should inspect it. So are checkpoints and weights, which are no job's.
 
     :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
     :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
@@ -46,7 +47,7 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
             raise error
 
     found = load_candidates(repository, repository.list_snapshots(job), damaged)
-    return [one for one in found if owner in ("", one.owner)]
+    return [one for one in found if owner in ("", one.owner) and one.kind is EntryKind.SNAPSHOT]
 
 
 def retention_decisions(

@@ -98,6 +98,8 @@ def _truncate(value: Any) -> Any:
 
 
 def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
+    if os.getuid() != 0 and settings.audit_file is None:  # a user's own repository: the trail is root's
+        return
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
     entry = _truncate({**head, "who": origin() | identify_requester(), **fields})

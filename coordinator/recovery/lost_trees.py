@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, first_start_of
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
@@ -203,6 +204,7 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     an older one.
     """
     left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
+    left = [commit for commit in left if kind_of(commit) is EntryKind.SNAPSHOT]
     found: list[Commit] = []
     identity, origin = (job.incarnation, job.started), job.restored_from
     while True:

@@ -20,11 +20,13 @@ from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.known_chunks import previous_commit
 
 _TRIES = 2
 """How often a snapshot is tried when criu fails, since memory may have been short only for a moment."""
@@ -187,8 +189,11 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
 
     :param owner: the job's owner. None means the only owner that the job id has had, or else root.
     :raises OtherOwnersSnapshotsError: only other owners have snapshots, so `owner` may be wrong.
+    :raises WrongKindError: the id is the name of checkpoints or weights, so the job could never be taken.
     """
     found = snapshots_of(repository, job)
+    if not found and (other := previous_commit(repository, job)):
+        require_kind(other, EntryKind.SNAPSHOT)
     owners = sorted({one.owner for one in found})
     owner = owner or (owners[0] if len(owners) == 1 else ROOT)
     if owners and owner not in owners and not is_named_for(job, owner):

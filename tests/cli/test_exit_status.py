@@ -98,6 +98,12 @@ def test_what_is_not_there(ends: Ends, run: Run, ended_job: JobRecord, words: tu
 
 
 @pytest.mark.parametrize("words", ON_REPOSITORIES + ON_JOBS + ON_OPERATIONS + ON_LABS, ids=" ".join)
-def test_users(ends: Ends, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]) -> None:
+def test_users(ends: Ends, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: tuple[str, ...]) -> None:
+    """A user may work on a repository that they name, and not on the machine's."""
     monkeypatch.setattr("os.geteuid", lambda: 1000)
+    own = words in ON_REPOSITORIES and words[0] not in ("restore", "resume-or-run", "policy")
+    ends(words, 6 if own else 9)
+    (machine := tmp_path / "machine.yaml").write_text(f"repository: {tmp_path / 'machine'}\n")
+    monkeypatch.setattr("cw_snapshot.coordinator.settings.CONFIG_FILE", str(machine))
+    monkeypatch.delenv("CW_SNAPSHOT_REPOSITORY")
     ends(words, 9)

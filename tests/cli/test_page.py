@@ -52,7 +52,10 @@ def page(folder, text, jobs=4, age=0, down=7):
         for n in range(down)
     ]
     nodes = [NodeOverview(text, one, [text], True, True, why) for one in NodeCondition for why in ("", text)]
-    cluster = outages, nodes, StoreHealth(not down, text, (text,)), [text]
+    entries = [
+        TimelineEvent(text, "weights", now - 9, one, seen=9, text=text) for one in ("ok", "marked bad")
+    ]
+    cluster = outages, nodes, StoreHealth(not down, text, (text,)), [text], {text: entries}
     path.write_bytes(render(StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster)))
     return path.as_uri()
 
