@@ -31,8 +31,11 @@ from pathlib import Path
 from cw_snapshot.cli.main import run
 from cw_snapshot.coordinator import settings
 from cw_snapshot.coordinator.open_repository import read_key_file
+from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.tensor_entries import checkpoint, versions
+from cw_snapshot.tensors.publishing import VersionWriter
+from cw_snapshot.tensors.series import Series
+from tests.tensor_entries import PIECE, checkpoint, content
 
 home = Path(sys.argv[1])
 settings.CONFIG_FILE = sys.argv[2]
@@ -47,7 +50,10 @@ for name in ("key", "key2"):
 ok("repo init --encrypt")
 repository = Repository.open(home / "mine", [read_key_file(home / "key")])
 checkpoint(repository)
-versions(repository, 3)
+writer, weights = VersionWriter(Series(repository, "m.weights", EntryKind.WEIGHTS)), content(0)
+for version in range(3):
+    weights[version] ^= 1
+    writer.publish(lambda: {PIECE: weights}, version)
 sys.argv[1:] = ["repo", "init", "--repo", f"{home}/copy"]
 assert run() == 0
 for line in (
@@ -58,6 +64,11 @@ for line in (
 ):
     ok(line)
 assert len(repository.list_snapshots()) == 1
+ok(f"weights follow m.weights {home}/pruned --once")
+sys.argv[1:] = f"weights follow m.weights {home}/copied --once --repo {home}/copy".split()
+assert run() == 0
+for name in ("pruned", "copied"):
+    assert (home / name / "model.safetensors").read_bytes().endswith(weights.tobytes())
 """
 
 
