@@ -1,14 +1,17 @@
 """The cases of test_checkpoints.py for `Publisher` and `Follower`."""
 
 import copy
+import math
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 from unittest import mock
 
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from checkpoint_cases import REPOSITORY, Training, assert_same, held, on_ranks, refused, save_now
+from checkpoint_cases import REPOSITORY, Training, assert_same, held, load, on_ranks, refused, save_now
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
@@ -176,6 +179,19 @@ def case_transformers_loads_the_folder_of_weights_and_of_a_checkpoint():
     model.config.save_pretrained("exported")
     exported = AutoModelForCausalLM.from_pretrained("exported")
     assert_same(exported.state_dict(), model.state_dict())
+
+
+def case_the_values_of_a_golden_checkpoint():
+    shutil.copytree(Path(__file__).parents[1] / "storage/golden/tensors", REPOSITORY, dirs_exist_ok=True)
+    expected = {
+        "step": 100,
+        "betas": (0.9, 0.95),
+        "big": 1 << 70,
+        "rate": math.inf,
+        "seed": b"\0\1",
+        "seen": {3},
+    }
+    assert_same(load({"values": dict.fromkeys(expected)})["values"], expected)
 
 
 def slow_case_a_script_that_ends_without_close_still_publishes():
