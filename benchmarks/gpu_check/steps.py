@@ -16,6 +16,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 
 import parts
 import replay
@@ -30,7 +31,10 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import native_dir, program
 
-GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "same-step", "nodes", "migrate", "bandwidth")
+GROUPS = (
+    *("nccl", "gpu", "storage", "workers", "torch", "checkpoint"),
+    *("gpus", "same-step", "nodes", "migrate", "bandwidth"),
+)
 _HERE = Path(__file__).resolve().parent
 _JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
@@ -87,6 +91,7 @@ class Check:
             self._storage,
             self._workers,
             self._torch,
+            self._checkpoint,
             self._all_gpus,
             self._same_step,
             self._nodes,
@@ -163,6 +168,19 @@ class Check:
 
         self._do("torch: undisturbed training", undisturbed, lacks)
         self._snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+
+    def _checkpoint(self) -> None:
+        python = _printed(self._options.python, "-c", f"import cw_snapshot.torch; {_TORCH}")
+        lacks = f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
+        self._do("checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else lacks)
+
+    def _save_and_load(self, _: Facts) -> None:
+        self._jobs.stop()
+        with TemporaryDirectory(dir=self._jobs.evidence.parent) as folder:
+            command = [self._options.python, "-B", _HERE / "gpu_checkpoint.py", folder]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise StepFailedError(done.stderr[-2000:])
 
     def _spread(self, name: str, nodes: list[str]) -> Training:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")

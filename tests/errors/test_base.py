@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cw_snapshot import cli, coordinator, lab, snapshot, storage
+from cw_snapshot import cli, coordinator, lab, snapshot, storage, tensors
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -36,7 +36,7 @@ def test_message_fix_and_evidence() -> None:
 
 
 def all_errors() -> Iterator[type[CwError]]:
-    for package in (cli, coordinator, lab, snapshot, storage):
+    for package in (cli, coordinator, lab, snapshot, storage, tensors):
         for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             if not module.name.endswith("__main__"):
                 importlib.import_module(module.name)

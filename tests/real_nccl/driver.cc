@@ -80,6 +80,9 @@ CUresult cuStreamCreate(CUstream* to, unsigned) {
 }
 CUresult cuStreamDestroy(CUstream) { return CUDA_SUCCESS; }
 CUresult cuStreamQuery(CUstream stream) { return *gpu::mark(stream) ? CUDA_SUCCESS : CUDA_ERROR_NOT_READY; }
+CUresult cuLaunchHostFunc(CUstream stream, CUhostFn function, void* argument) {
+  return static_cast<CUresult>(cudaLaunchHostFunc(stream, function, argument));
+}
 CUresult cuStreamIsCapturing(CUstream, CUstreamCaptureStatus* to) {
   return reply(to, CU_STREAM_CAPTURE_STATUS_NONE);
 }

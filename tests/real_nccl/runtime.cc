@@ -133,8 +133,14 @@ cudaError_t cudaMemPoolCreate(cudaMemPool_t* to, const cudaMemPoolProps*) {
 }
 cudaError_t cudaMemPoolSetAttribute(cudaMemPool_t, cudaMemPoolAttr, void*) { return entered(); }
 cudaError_t cudaMemPoolDestroy(cudaMemPool_t) { return entered(); }
-cudaError_t cudaHostRegister(void*, size_t, unsigned) { return entered(); }
-cudaError_t cudaHostUnregister(void*) { return entered(); }
+cudaError_t cudaHostRegister(void* start, size_t bytes, unsigned) {
+  gpu::add({reinterpret_cast<uintptr_t>(start), bytes, true, nullptr});
+  return entered();
+}
+cudaError_t cudaHostUnregister(void* start) {
+  gpu::remove(start);
+  return entered();
+}
 cudaError_t cudaHostGetDevicePointer(void** to, void* address, unsigned) { return give(to, address); }
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* to, const void* address) {

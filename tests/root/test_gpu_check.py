@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -139,6 +140,20 @@ def test_the_real_nccls_error_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, str(value))
     step = check("--only=same-step", "--limit=40")["same step: NCCL's error is held, then told"]
     assert step["verdict"] == "ok", step["why"]
+
+
+@real_nccl.needed
+@pytest.mark.slow
+def test_a_checkpoint_of_gpu_tensors(cuda_torch: dict[str, str]) -> None:
+    Path("torch.py").unlink()
+    python = Path("python").absolute()
+    python.write_text(
+        f'#!/bin/sh\nexec env {shlex.join(map("=".join, cuda_torch.items()))} {sys.executable} "$@"'
+    )
+    python.chmod(0o755)
+    steps = check("--only=checkpoint", "--python", python)
+    assert judged(steps, "ok").keys() == steps.keys()
+    assert "checkpoint: saved beside the GPU's work" in steps
 
 
 def test_forked_workers() -> None:

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests import real_nccl
+
 CASES = Path(__file__).with_name("checkpoint_cases.py")
 
 
@@ -41,3 +43,11 @@ def test_without_torch_the_import_says_what_to_do() -> None:
     script = "import sys; sys.modules['torch'] = None; import cw_snapshot.tensors.series, cw_snapshot.torch"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert "ModuleNotFoundError: cw_snapshot.torch needs PyTorch" in done.stderr
+
+
+@real_nccl.needed
+def test_a_gpus_stream_waits_for_the_copy_and_the_host_does_not(
+    cuda_torch: dict[str, str], tmp_path: Path
+) -> None:
+    command = [sys.executable, CASES.parents[2] / "benchmarks/gpu_check/gpu_checkpoint.py", tmp_path]
+    assert subprocess.check_output(command, env=os.environ | cuda_torch, text=True) == "ok\n"

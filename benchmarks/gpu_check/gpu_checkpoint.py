@@ -1,0 +1,91 @@
+"""Saves tensors of a GPU while its stream is held up, and loads them: gpu_checkpoint.py NEW_FOLDER
+
+It only copies, so that it also runs on the stand-in for CUDA, which has no kernels.
+"""
+
+import ctypes
+import sys
+import threading
+
+import torch
+import torch.distributed.checkpoint as dcp
+
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.torch import Reader, Writer
+from cw_snapshot.torch._saves import saves
+
+TENSORS, ELEMENTS, NAME = 16, 1 << 18, "gpu.checkpoints"
+libc = ctypes.CDLL(None)
+
+
+class Gate:
+    """Holds up the current stream, as a long kernel does."""
+
+    def __init__(self):
+        self.semaphore, self.opened = ctypes.create_string_buffer(64), False
+        libc.sem_init(self.semaphore, 0, 0)
+        driver = ctypes.CDLL("libcuda.so.1")
+        stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+        assert driver.cuLaunchHostFunc(stream, libc.sem_wait, self.semaphore) == 0
+        self.timer = threading.Timer(30, self.open)
+        self.timer.start()
+
+    def open(self):
+        self.opened = True
+        self.timer.cancel()
+        libc.sem_post(self.semaphore)
+
+
+class Filling(torch.optim.Optimizer):
+    """Sets all weights to the number of the step, the last one first: that is the last to be copied."""
+
+    def __init__(self, weights, numbers):
+        super().__init__(weights, {})
+        self.numbers = iter(numbers)
+
+    def step(self):
+        number = next(self.numbers)
+        for weight in reversed(self.param_groups[0]["params"]):
+            weight.copy_(number)
+
+
+def filled(number, device):
+    return torch.full((ELEMENTS,), float(number)).to(device)
+
+
+def main():
+    repository = Repository.init(open_backend(sys.argv[1], create=True))
+    writer, reader = Writer(repository, NAME), Reader(repository, NAME)
+    numbers = [filled(number, "cuda") for number in range(4)]
+    weights, statistics = [filled(0, "cuda") for _ in range(TENSORS)], filled(0, "cuda")
+    optimizer = Filling(weights, numbers[1:])
+    state = {"weights": weights, "statistics": statistics, "host": torch.ones(3), "empty": statistics[:0]}
+
+    optimizer.step()
+    dcp.async_save(state, storage_writer=writer, checkpoint_id="first").result()
+    memory = saves().staging._memory
+    assert torch.from_numpy(memory).is_pinned()
+
+    gate = Gate()
+    optimizer.step()
+    saved = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
+    statistics.copy_(numbers[3])
+    optimizer.step()
+    assert not gate.opened, "the host has waited for the GPU"
+    assert not saved.done()
+    gate.open()
+    saved.result()
+    dcp.save(state, storage_writer=writer, checkpoint_id="last")
+    assert saves().staging._memory is memory
+
+    for label, weight, statistic in (("first", 1, 0), ("held up", 2, 0), ("last", 3, 3)):
+        dcp.load(state, storage_reader=reader, checkpoint_id=label)
+        assert all(torch.equal(one.cpu(), filled(weight, "cpu")) for one in weights), f"{label} is torn"
+        assert torch.equal(statistics.cpu(), filled(statistic, "cpu")), f"{label} is torn"
+    writer.close()
+    print("ok")
+
+
+if __name__ == "__main__":
+    main()
