@@ -20,6 +20,7 @@ import threading
 import time
 import traceback
 import warnings
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -207,6 +208,30 @@ def case_a_training_resumes_with_the_same_losses():
     resumed = Training(seed=1)
     load({"training": resumed})
     assert [resumed.step() for _ in range(4)] == losses
+
+
+def case_the_guides_example_resumes():
+    guide = (Path(__file__).parents[2] / "docs/guides/checkpoints.md").read_text()
+    example = guide.partition("## Saving and loading")[2].split("```")[1].removeprefix("python")
+    example = example.replace("llama.checkpoints", NAME)
+
+    def run(steps, _):
+        model = nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], lr=1, maximize=True)
+
+        def train_one_step():
+            made.append(model.weight.sum().backward())
+            optimizer.step()
+            optimizer.zero_grad()
+
+        made = []
+        names = {"model": model, "optimizer": optimizer, "train_one_step": train_one_step}
+        exec(example, {**names, "repository": REPOSITORY, "steps": steps})  # noqa: S102
+        assert (model.weight.item(), len(made)) == (steps, 250)
+
+    on_ranks(2, partial(run, 250))
+    on_ranks(1, partial(run, 450))
+    assert labels() == ["step-200", "step-300", "step-400"]
 
 
 def case_every_dtype_and_layout_comes_back_bit_for_bit():
