@@ -29,6 +29,7 @@ resumes one.
 _TEMPORARY_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
+_STAGED_OBJECT = re.compile(r"/\.tmp/\d+-[0-9a-f]{16}\.cw-staged$")
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
 counts as a log, and not as a data file.
@@ -49,6 +50,10 @@ class FileKind(Enum):
     IN_TEMPORARY_FOLDER = auto()
     """A file in a folder that has a temporary name and will be renamed, such as an unfinished checkpoint. It
     is valid only together with the files there that the job has already closed.
+    """
+    STAGED_OBJECT = auto()
+    """The temporary file of an object that the job is storing in a repository of ours. The library writes it
+    anew if it is gone or short (storage/backends/directory.py), so a restore may start it empty.
     """
     DATABASE = auto()
     """A file of a database. A restore is refused if it has changed since the snapshot, because it would no
@@ -87,6 +92,8 @@ def kind_of(
     path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()
     if not record.writable:
         return FileKind.PLAIN
+    if record.sequential and _STAGED_OBJECT.search(path):
+        return FileKind.STAGED_OBJECT
     if not path.startswith("/dev/shm/"):  # what is there counts as the job's memory
         if databases.is_lock_table(record, paths, locks):
             return FileKind.LOCK_TABLE

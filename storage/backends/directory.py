@@ -18,10 +18,11 @@ import os
 import secrets
 import stat
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import TypeVar
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
 from cw_snapshot.storage.backends.readers import Readers, readers_of
@@ -38,6 +39,7 @@ from cw_snapshot.storage.errors import (
 )
 from cw_snapshot.storage.pages import Bytes, page_buffer
 
+_Result = TypeVar("_Result")
 _TEMPORARY = ".tmp"
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
@@ -84,23 +86,36 @@ class DirectoryBackend(Backend):
         return str(self._root)
 
     def put(self, name: str, data: Bytes) -> None:
-        with self._translating_errors(name), self._staged_file(name, data) as (temporary, target):
-            temporary.replace(target)
+        self._store(name, data, Path.replace)
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        with self._translating_errors(name), self._staged_file(name, data) as (temporary, target):
-            try:
-                os.link(temporary, target)
-            except FileExistsError:
-                # A network file system may repeat a call that had succeeded: then the link is ours.
-                return temporary.stat().st_nlink == 2
-            except OSError as error:
-                if error.errno not in _NO_LINKS:
-                    raise
-                with self._locked():
-                    if target.exists():
-                        return target.samefile(temporary)
-                    temporary.replace(target)
+        return self._store(name, data, self._link)
+
+    def _store(self, name: str, data: Bytes, place: Callable[[Path, Path], _Result]) -> _Result:
+        """Write a temporary file, and let `place` give it the object's name.
+
+        A job that stores checkpoints may be restored in the middle of this, after its earlier incarnation has
+        renamed the file. It then finds the file gone, or a new one without the start, and writes it again.
+        """
+        with self._translating_errors(name):
+            with suppress(FileNotFoundError), self._staged_file(name, data) as (temporary, target):
+                return place(temporary, target)
+            with self._staged_file(name, data) as (temporary, target):
+                return place(temporary, target)
+
+    def _link(self, temporary: Path, target: Path) -> bool:
+        try:
+            os.link(temporary, target)
+        except FileExistsError:
+            # A network file system may repeat a call that had succeeded: then the link is ours.
+            return temporary.stat().st_nlink == 2
+        except OSError as error:
+            if error.errno not in _NO_LINKS:
+                raise
+            with self._locked():
+                if target.exists():
+                    return target.samefile(temporary)
+                temporary.replace(target)
         return True
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
@@ -181,7 +196,9 @@ class DirectoryBackend(Backend):
         file is unlinked on exit.
         """
         self._check_root()
-        with self._safe_path(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", root, make=True) as path:
+        # A restore knows these files by their names (snapshot/files/kinds.py).
+        name = f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}.cw-staged"
+        with self._safe_path(name, root, make=True) as path:
             try:
                 yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             finally:
@@ -213,6 +230,9 @@ class DirectoryBackend(Backend):
                     os.fsync(descriptor)
                 finally:
                     os.close(descriptor)
+                # After closing: until then, a restore may put an empty file in its place.
+                if temporary.stat().st_size != memoryview(data).nbytes:
+                    raise FileNotFoundError(errno.ENOENT, "a part of a temporary file was lost")
                 yield temporary, target
             _fsync_directory(target.parent)
 

@@ -5,7 +5,7 @@ unless the user has chosen what to do with `--files`. There are four exceptions:
 
 - A file that is open for appending keeps what was added since.
 - A missing file is recreated if its bytes are available.
-- A missing log may start empty.
+- A missing log may start empty, and so may an object that the job was storing in a repository.
 - A database's table of readers (such as SQLite's `-shm` file) is put back if no process uses it.
 
 No value of `--files` lets a job continue on a changed database or half-written file, which would not match
@@ -159,6 +159,8 @@ def decide(
         return FileDecision(record, FileAction.REFUSE, now.obstacle or f"it is {now.other_kind} now")
     if kind is FileKind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
         return FileDecision(record, FileAction.APPEND) if now.exists else _start_empty(record)
+    if kind is FileKind.STAGED_OBJECT and not (now.exists or now.folder_gone):
+        return _start_empty(record)
     if record.is_own_binary and record.carried and (not now.exists or _difference(record, now)):
         return FileDecision(record, FileAction.REDIRECT, "another version of cw-snapshot is installed")
     if record.writable and policy is FilePolicy.REDIRECT:

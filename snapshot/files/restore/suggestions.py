@@ -27,7 +27,13 @@ _KEPT = {
     FileKind.LOG: "continues this log at its end",
     FileKind.IDLE_SQLITE: "continues on it as it is, and the job repeats its later transactions",
 }
-_USED_BY_NAME = (FileKind.TEMPORARY, FileKind.IN_TEMPORARY_FOLDER, FileKind.DATABASE, FileKind.IDLE_SQLITE)
+_USED_BY_NAME = (
+    FileKind.TEMPORARY,
+    FileKind.IN_TEMPORARY_FOLDER,
+    FileKind.STAGED_OBJECT,
+    FileKind.DATABASE,
+    FileKind.IDLE_SQLITE,
+)
 """The kinds of file that `--files redirect` can't help: the job renames such a file or opens others beside
 it, so a copy elsewhere is of no use.
 """

@@ -43,8 +43,8 @@ def large_files_to_copy(
     """Choose which large writable files on a disk are copied in the pause, within `budget` bytes.
 
     Files that the job overwrites come first: a file that only grows can be restored by truncating it, but
-    these can't. Logs and appended files are skipped because a restore needs no copy of them, and databases
-    because a copy would not help.
+    these can't. Logs, staged objects and appended files are skipped because a restore needs no copy of them,
+    and databases because a copy would not help.
 
     :param outputs: the paths to which the root process's stdout and stderr go.
     """
@@ -54,6 +54,6 @@ def large_files_to_copy(
         for r in primary_records(records)
         if r.writable and r.ino and not r.append and r.path not in chosen
         if kind_of(r, paths=paths, outputs=outputs, sqlite=False, locked=())
-        not in (FileKind.LOG, FileKind.DATABASE)
+        not in (FileKind.LOG, FileKind.STAGED_OBJECT, FileKind.DATABASE)
     ]
     return within_budget(sorted(wanted, key=lambda r: (not r.in_place, r.size)), budget)
