@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.signals import interruptible, raise_if_interrupted
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
+    from cw_snapshot.tensors.folder import FolderCopy
     from cw_snapshot.tensors.following import WeightsVersion
     from cw_snapshot.tensors.replica import Replica
 
@@ -74,7 +75,7 @@ def follow_command(
 
     The file is replaced at once by each whole, checked version. If the store does not answer, a version is
     damaged or COMMAND fails, this says so and tries again. COMMAND gets the variables CW_WEIGHTS_FOLDER,
-    CW_WEIGHTS_VERSION and CW_WEIGHTS_ID, and FOLDER does not change while it runs.
+    CW_WEIGHTS_VERSION and CW_WEIGHTS_ID. The next version is fetched when it has ended.
 
     \b
     cw-snapshot weights follow llama.weights /dev/shm/policy --then ./reload-engine
@@ -95,7 +96,7 @@ def follow_command(
                 note(f"waiting for the first version of {name}")
             elif kind_of(newest) is EntryKind.CHECKPOINT:
                 raise UsageError(what=f"{name} holds checkpoints: export one with --once")
-            _follow(Replica(series, copy), copy.path, then, every)
+            _follow(Replica(series, copy), copy, then, every)
         commit = series.find(at or LATEST)
         if kind_of(commit) is EntryKind.CHECKPOINT:
             version = export_checkpoint(series, commit, copy, prefix)
@@ -113,7 +114,7 @@ def follow_command(
 weights_command.add_command(follow_command)
 
 
-def _follow(replica: Replica, folder: Path, then: str | None, every: float) -> NoReturn:
+def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) -> NoReturn:
     from cw_snapshot.storage.errors import IntegrityError, StoreError
     from cw_snapshot.tensors.errors import TensorsDamagedError
 
@@ -122,11 +123,12 @@ def _follow(replica: Replica, folder: Path, then: str | None, every: float) -> N
     while True:
         pause = every
         try:
-            if staged := replica.stage_other_than(done):
+            held = copy.version  # another process may have changed it
+            if staged := replica.stage_other_than(done if held and held.id == done else None):
                 version = staged.version
                 del staged  # a file that is mapped can't be used again for a later version
-                _run(then, folder, version)
-                _print(folder, version)
+                _run(then, copy.path, version)
+                _print(copy.path, version)
                 done, pause = version.id, 0
             warned = ""
         except (StoreError, IntegrityError, TensorsDamagedError, ThenFailedError) as error:

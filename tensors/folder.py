@@ -28,11 +28,13 @@ import numpy as np
 from cw_snapshot.storage.documents import JsonFields, parse_object
 from cw_snapshot.tensors.errors import WeightsFolderError
 from cw_snapshot.tensors.following import Arrays, WeightsVersion
-from cw_snapshot.tensors.host_memory import is_in_memory, require_memory
+from cw_snapshot.tensors.host_memory import file_system_of, require_memory
 from cw_snapshot.tensors.layout import DTYPES, Piece
 
 MODEL = "model.safetensors"
 _SPARE, _NEXT, _LOCK = ".previous", ".next", ".lock"
+_WITH_LEASES = ("tmpfs", "ext4", "xfs")
+"""Where a lease tells whether a file is mapped. overlayfs grants one although it is."""
 _LENGTH = struct.Struct("<Q")
 _METADATA_ROOM = 512
 """The bytes of a header that are kept for the version, so that another fits in the same place."""
@@ -154,7 +156,7 @@ class FolderCopy:
             self._spare.rename(self._next)
         else:
             self._spare.unlink(missing_ok=True)
-            if is_in_memory(self.path):
+            if file_system_of(self.path) == "tmpfs":
                 require_memory(self._layout.size, f"the weights in {self.path}")
             if state is not None:
                 shutil.copyfile(self._model, self._next)
@@ -173,9 +175,8 @@ class FolderCopy:
             if is_small_file(name):
                 (temporary := self.path / ".file").write_bytes(data)
                 temporary.rename(self.path / name)
-        # A checkpoint has no next version to be patched into, and some file systems have no hard links.
-        with suppress(OSError):
-            if version.version is not None:
+        if version.version is not None and file_system_of(self.path) in _WITH_LEASES:
+            with suppress(FileNotFoundError):  # the first version
                 os.link(self._model, self._spare)
         self._next.rename(self._model)
 
@@ -201,6 +202,6 @@ def _is_unused(file: Path) -> bool:
             fcntl.fcntl(stream, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_WRLCK)
             fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-            return os.fstat(stream.fileno()).st_nlink == 1
+            return os.fstat(stream.fileno()).st_nlink == 1 and file_system_of(file.parent) in _WITH_LEASES
     except OSError:
         return False

@@ -150,6 +150,7 @@ class VersionReader:
             files = keyframe.ranks[0].files()
         for batch in batches:
             self._patch(arrays, fetched)
+            fetched.clear()
             fetched = self._fetch(batch)
         self._check(arrays, fetched)
         copy.finish(self.version, files)

@@ -24,12 +24,14 @@ def require_memory(nbytes: int, purpose: str, root: Path = Path("/")) -> None:
         raise HostMemoryError(needed_mib=needed, purpose=purpose, limit=limit, free_mib=max(free, 0) >> 20)
 
 
-def is_in_memory(folder: Path) -> bool:
-    """Return whether the folder's files take host memory, as in /dev/shm."""
+def file_system_of(folder: Path) -> str:
+    """Return the type of a folder's file system, or "" if it is not known. Files in a "tmpfs" take host
+    memory.
+    """
     device = folder.stat().st_dev
     own = f"{os.major(device)}:{os.minor(device)}"
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    return any(line.split()[2] == own and " - tmpfs " in line for line in mounts)
+    return next((line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == own), "")
 
 
 def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:

@@ -4,9 +4,11 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -41,8 +43,9 @@ def repository(tmp_path):
 
 
 @pytest.fixture
-def folder(tmp_path):
-    return FolderCopy(tmp_path / "served", NAME)
+def folder():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        yield FolderCopy(Path(memory, "served"), NAME)
 
 
 @pytest.fixture(params=["memory", "folder"])
@@ -275,6 +278,38 @@ def test_a_file_that_an_engine_has_mapped_never_changes(repository, folder):
     trainer.step(6)
     replica.stage()
     assert (folder.path / MODEL).stat().st_mode & 0o777 == 0o604
+
+
+_IN_OVERLAY = """
+import ctypes, mmap, os, pathlib, sys
+from cw_snapshot.tensors.folder import MODEL, FolderCopy
+from cw_snapshot.tensors.replica import Replica
+from tests.tensors.arrays import repository_in
+from tests.tensors.trainer import NAME, Trainer, series_in
+repository = repository_in(pathlib.Path("."))
+trainer, replica = Trainer(repository), Replica(series_in(repository), FolderCopy("merged", NAME))
+trainer.step(0)
+replica.stage()
+# As an engine: unlike Python's mmap, it keeps no descriptor.
+(map_file := ctypes.CDLL(None).mmap).restype = ctypes.c_void_p
+with open(f"merged/{MODEL}", "rb") as file:
+    before = file.read()
+    size, start = ctypes.c_size_t(len(before)), ctypes.c_long(0)
+    address = map_file(None, size, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), start)
+for version in range(1, 4):
+    trainer.step(version)
+    replica.stage()
+assert ctypes.string_at(address, len(before)) == before
+"""
+
+
+@pytest.mark.root
+def test_nor_in_a_containers_file_system(tmp_path):
+    mount = "mount -t tmpfs none layers && mkdir layers/l layers/u layers/w && mount -t overlay none merged "
+    mount += '-o lowerdir=layers/l,upperdir=layers/u,workdir=layers/w && exec "$@"'
+    words = ["unshare", "--mount", "sh", "-c", f"mkdir layers merged && {mount}", "sh", sys.executable, "-c"]
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    subprocess.run([*words, _IN_OVERLAY], cwd=tmp_path, env=variables, check=True)
 
 
 _KILLED = """

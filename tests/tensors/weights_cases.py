@@ -5,6 +5,7 @@ import math
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -118,6 +119,10 @@ def case_sharded_trainers_publish_without_a_gather():
             update.apply(served.model.state_dict() | more)
             for name, one in served.model.state_dict().items():
                 assert_same(one.to_local(), state[name].to_local())
+        with mock.patch.object(_staging.Staging, "begin", side_effect=MemoryError) if rank else nullcontext():
+            assert publisher.publish(state, version=3).exception()
+        with refused("publish-failed", "MemoryError"):
+            training.step()
         publisher.publish(state, version=rank)
         with refused("publish-failed", "the versions [0, 1, 2]"):
             publisher.close()

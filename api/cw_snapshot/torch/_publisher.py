@@ -97,7 +97,12 @@ class Publisher:
             self._visible.exception()  # it reads the same host memory
         self._staging.raise_failure()
         self._writer = self._writer or self._make_writer(state_dict)
-        copied = self._staging.begin(state_dict, dtypes)
+        try:
+            copied = self._staging.begin(state_dict, dtypes)
+        except Exception as error:
+            if self._group is None:
+                raise
+            (copied := Future()).set_exception(error)  # the other ranks wait for this one
         self._visible = Future()
         self._visible.set_running_or_notify_cancel()
         self._thread.submit(self._store, self._writer, pieces, copied, version, self._visible)
