@@ -210,10 +210,18 @@ class PackBuilder:
         if not _fill_pack(secret, data, entries, len(frames), address(self._buffer), at):
             raise InternalError(what="OpenSSL could not encrypt with AES-256-GCM")
 
+    def rekey(self, cipher: PackCipher) -> None:
+        """Encrypt the chunks again, with another salt. Call it after all are copied in, and then `finish`."""
+        for offset, stored in self.footer.entries[["offset", "stored"]].tolist():
+            part = self._buffer[offset : offset + stored]
+            cipher.encrypt(self._cipher.decrypt(part, offset), offset, part)
+        self._buffer[HEADER_SIZE : HEADER_SIZE + len(cipher.salt)] = cipher.salt
+        self._cipher = cipher
+
     def finish(self) -> tuple[str, memoryview]:
         """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the
-        pack's digest, the hash that names it, and a view of the whole pack. Call it once, after all chunks
-        are copied in.
+        pack's digest, the hash that names it, and a view of the whole pack. Call it after all chunks are
+        copied in.
 
         The digest leaves out the chunks' data. It need not cover that: the footer has each chunk's hash,
         which is checked whenever the chunk is read.

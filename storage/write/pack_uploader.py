@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
-from cw_snapshot.storage.encryption.cipher import PackCipher, RepositoryCipher
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import Frames, PackBuilder
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
@@ -29,12 +29,28 @@ takes 0.4 s to reach S3.
 """
 
 
+_SHORTEST_RESTORE_SECONDS = 0.05
+"""No take and restore of a process is faster."""
+
+
+def _clock_gap() -> float:
+    """Return the wall clock less the monotonic one, which does not count from a take to its restore."""
+    return time.time() - time.monotonic()
+
+
 class _OpenPack:
     def __init__(
-        self, buffer: Buffer, cipher: PackCipher, target: int, max_entries: int, filled: threading.Condition
+        self,
+        buffer: Buffer,
+        cipher: RepositoryCipher,
+        target: int,
+        max_entries: int,
+        filled: threading.Condition,
     ) -> None:
         self.buffer = buffer
-        self.builder = PackBuilder(buffer.data, cipher, target=target, max_entries=max_entries)
+        self.clock_gap = _clock_gap()
+        """Before the salt was chosen."""
+        self.builder = PackBuilder(buffer.data, cipher.for_new_pack(), target=target, max_entries=max_entries)
         self.filling = 0
         """The number of threads that are copying compressed chunks into the pack."""
         self.filled = filled
@@ -135,9 +151,8 @@ class PackUploader:
         """
         while lane not in self._open:
             if self._buffers.available:
-                cipher = self._cipher.for_new_pack()
                 buffer, filled = self._buffers.take(), self._monitor.condition()
-                self._open[lane] = _OpenPack(buffer, cipher, self._target, self._max_entries, filled)
+                self._open[lane] = _OpenPack(buffer, self._cipher, self._target, self._max_entries, filled)
             elif self._no_upload_pending():
                 self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
             else:
@@ -165,6 +180,11 @@ class PackUploader:
         with self._monitor.changed:
             self._monitor.wait(lambda: not pack.filling, pack.filled)
         digest, data = pack.builder.finish()
+        if self._cipher.encrypts and abs(_clock_gap() - pack.clock_gap) > _SHORTEST_RESTORE_SECONDS:
+            # This process may be a restored job. Its earlier incarnation then has stored a pack with this
+            # salt, perhaps with other chunks at the same offsets, and AES-GCM must never repeat a nonce.
+            pack.builder.rekey(self._cipher.for_new_pack())
+            digest, data = pack.builder.finish()
         self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
         stored = IndexedPack(digest, len(data), footer.entries, footer.salt)

@@ -17,6 +17,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from cw_snapshot.storage.backends import directory
+from cw_snapshot.storage.format.packs import PackBuilder
 from cw_snapshot.torch import Follower, Publisher, Reader, Writer
 
 STEPS, PACK = 6, 1 << 20
@@ -46,6 +47,12 @@ def replace(source, target, real=Path.replace):
     return real(source, target)
 
 
+def finish(builder, real=PackBuilder.finish):
+    if builder.size > PACK:
+        hold("filling")
+    return real(builder)
+
+
 def digest(model):
     return hashlib.sha256(b"".join(one.numpy().tobytes() for one in model.state_dict().values())).hexdigest()
 
@@ -54,7 +61,7 @@ def make_model():
     return torch.nn.Sequential(torch.nn.Linear(600, 600), torch.nn.Dropout(0.1), torch.nn.Linear(600, 600))
 
 
-directory._write, Path.replace = write, replace
+directory._write, Path.replace, PackBuilder.finish = write, replace, finish
 torch.manual_seed(0)
 model, replica, loaded = make_model(), make_model(), make_model()
 optimizer = torch.optim.AdamW(model.parameters())

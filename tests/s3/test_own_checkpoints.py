@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import sys
 import threading
 from collections.abc import Iterable
@@ -11,6 +12,9 @@ import pytest
 
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.cipher import SALT_SIZE
+from cw_snapshot.storage.encryption.keys import KeyFile
+from cw_snapshot.storage.format.packs import HEADER_SIZE
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from tests.engine import Engine, eventually, warnings_in
 from tests.s3.proxy import Fault, proxy_to
@@ -72,6 +76,26 @@ def test_with_a_directory(engine: Engine) -> None:
     holds = {2: "idle", 4: "writing", 5: "renaming"}
     repository = start(engine, str(engine.folder / "own"), *(f"{at}:{place}" for at, place in holds.items()))
     restore_each(engine, repository, [(step, take_at(engine, step)) for step in holds])
+
+
+@pytest.mark.slow
+def test_no_two_incarnations_encrypt_with_the_same_salt(engine: Engine) -> None:
+    """They might put other chunks at the same offsets, which are the nonces."""
+    own, key = engine.folder / "own", engine.folder / "key"
+    key.write_text(secret := secrets.token_hex(32))
+    engine.ok("repo", "init", "--encrypt", "--repo", own, "--key-file", key)
+    command = ["env", f"CW_SNAPSHOT_KEY_FILE={key}", sys.executable, "-W", "ignore", JOB, own, engine.folder]
+    engine.job("job", [*command, "6:filling"])
+    snapshot = take_at(engine, 6)
+    steps_until_the_end(engine)
+
+    def salts() -> set[bytes]:
+        large = (path for path in own.glob("packs/*/*") if path.stat().st_size > 1 << 20)
+        return {path.read_bytes()[HEADER_SIZE:][:SALT_SIZE] for path in large}
+
+    before = salts()
+    restore_each(engine, Repository.open(own, [KeyFile(secret.encode(), "key")]), [(6, snapshot)])
+    assert len(salts() - before) == 1
 
 
 class Held(Fault):
