@@ -118,6 +118,7 @@ def write_rank(
         compression=Compression.AUTO if history else Compression.FAST,
         worker_init=lower_priority if history else None,
         probe=False,
+        restorable=True,
     ) as writer:
         writer.add_stream(_STREAM, source, _STREAM, source.size)
         for name, data in (files or {}).items():

@@ -220,8 +220,8 @@ class PackBuilder:
 
     def finish(self) -> tuple[str, memoryview]:
         """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the
-        pack's digest, the hash that names it, and a view of the whole pack. Call it after all chunks are
-        copied in.
+        pack's digest, the hash that names it, and a view of the whole pack. Call it once, after all chunks
+        are copied in.
 
         The digest leaves out the chunks' data. It need not cover that: the footer has each chunk's hash,
         which is checked whenever the chunk is read.

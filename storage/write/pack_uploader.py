@@ -29,15 +29,6 @@ takes 0.4 s to reach S3.
 """
 
 
-_SHORTEST_RESTORE_SECONDS = 0.05
-"""No take and restore of a process is faster."""
-
-
-def _clock_gap() -> float:
-    """Return the wall clock less the monotonic one, which does not count from a take to its restore."""
-    return time.time() - time.monotonic()
-
-
 class _OpenPack:
     def __init__(
         self,
@@ -48,8 +39,6 @@ class _OpenPack:
         filled: threading.Condition,
     ) -> None:
         self.buffer = buffer
-        self.clock_gap = _clock_gap()
-        """Before the salt was chosen."""
         self.builder = PackBuilder(buffer.data, cipher.for_new_pack(), target=target, max_entries=max_entries)
         self.filling = 0
         """The number of threads that are copying compressed chunks into the pack."""
@@ -74,12 +63,14 @@ class PackUploader:
         uploaders: int,
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
+        restorable: bool = False,
     ) -> None:
         """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
         :param on_stored: called by the uploader threads with each pack that is durable.
+        :param restorable: this process may be a job that is taken and restored.
         """
-        self._on_stored = on_stored
+        self._on_stored, self._restorable = on_stored, restorable
         self._monitor = monitor
         self._backend = backend
         self._buffers = buffers
@@ -179,12 +170,11 @@ class PackUploader:
     def _upload(self, pack: _OpenPack) -> None:
         with self._monitor.changed:
             self._monitor.wait(lambda: not pack.filling, pack.filled)
-        digest, data = pack.builder.finish()
-        if self._cipher.encrypts and abs(_clock_gap() - pack.clock_gap) > _SHORTEST_RESTORE_SECONDS:
-            # This process may be a restored job. Its earlier incarnation then has stored a pack with this
-            # salt, perhaps with other chunks at the same offsets, and AES-GCM must never repeat a nonce.
+        if self._restorable and self._cipher.encrypts:
+            # Two incarnations may fill this pack with different chunks, and AES-GCM must never repeat a
+            # nonce. So the salt that is stored is chosen only when the content is settled.
             pack.builder.rekey(self._cipher.for_new_pack())
-            digest, data = pack.builder.finish()
+        digest, data = pack.builder.finish()
         self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
         stored = IndexedPack(digest, len(data), footer.entries, footer.salt)

@@ -151,6 +151,7 @@ class StreamWriter:
         progress: Callable[[WriteStats], None] | None = None,
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
+        restorable: bool = False,
     ) -> None:
         """Start the threads that compress and upload.
 
@@ -190,6 +191,7 @@ class StreamWriter:
             uploaders=sizes.uploaders,
             on_stored=on_stored,
             worker_init=worker_init,
+            restorable=restorable,
         )
         self._batches: WorkQueue[_Batch] = WorkQueue(monitor)
         self._workers = WorkerPool(

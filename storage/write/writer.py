@@ -68,6 +68,7 @@ class TreeWriter:
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
         probe: bool = True,
+        restorable: bool = False,
     ) -> None:
         """Check that the store is writable, and start the threads that compress and upload.
 
@@ -79,6 +80,7 @@ class TreeWriter:
             ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
         :param probe: False to save the requests of that check, where no job is paused for a write that fails.
+        :param restorable: see `PackUploader`.
         :raises MemoryBudgetError: `memory` is too small.
         :raises StoreError: the store can't be written to.
         """
@@ -108,6 +110,7 @@ class TreeWriter:
             progress=progress,
             worker_init=worker_init,
             sizes=sizes,
+            restorable=restorable,
         )
 
     @property

@@ -17,7 +17,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from cw_snapshot.storage.backends import directory
-from cw_snapshot.storage.format.packs import PackBuilder
+from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.torch import Follower, Publisher, Reader, Writer
 
 STEPS, PACK = 6, 1 << 20
@@ -47,10 +47,10 @@ def replace(source, target, real=Path.replace):
     return real(source, target)
 
 
-def finish(builder, real=PackBuilder.finish):
-    if builder.size > PACK:
+def upload(uploader, pack, real=PackUploader._upload):
+    if pack.builder.size > PACK:
         hold("filling")
-    return real(builder)
+    return real(uploader, pack)
 
 
 def digest(model):
@@ -61,7 +61,7 @@ def make_model():
     return torch.nn.Sequential(torch.nn.Linear(600, 600), torch.nn.Dropout(0.1), torch.nn.Linear(600, 600))
 
 
-directory._write, Path.replace, PackBuilder.finish = write, replace, finish
+directory._write, Path.replace, PackUploader._upload = write, replace, upload
 torch.manual_seed(0)
 model, replica, loaded = make_model(), make_model(), make_model()
 optimizer = torch.optim.AdamW(model.parameters())

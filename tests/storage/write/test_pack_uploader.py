@@ -115,25 +115,22 @@ def test_no_pack_is_stored_before_its_last_frame_is_in_it(
     assert data in backend.objects[pack_name(pack.digest)]
 
 
-@pytest.mark.parametrize("restored", [False, True])
-def test_a_pack_that_was_open_at_a_restore_gets_a_new_salt(
-    backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch, restored: bool
-) -> None:
+@pytest.mark.parametrize("restorable", [False, True])
+def test_a_job_chooses_a_packs_salt_when_it_is_full(backend: MemoryBackend, restorable: bool) -> None:
     """tests/s3/test_own_checkpoints.py shows it with a real restore."""
-    gap = [0.0]
-    monkeypatch.setattr("cw_snapshot.storage.write.pack_uploader._clock_gap", lambda: gap[0])
     monitor = PipelineMonitor()
     memory, cipher = np.empty(MIB, np.uint8), RepositoryCipher("0" * 32, bytes(32))
     buffers = BufferPool(monitor, lambda: memory, 1)
-    lanes = PackUploader(monitor, backend, buffers, cipher, target=MIB // 2, max_entries=8, uploaders=1)
+    lanes = PackUploader(
+        monitor, backend, buffers, cipher, target=MIB // 2, max_entries=8, uploaders=1, restorable=restorable
+    )
     chunks = [bytes([number]) * PAGE_SIZE for number in range(3)]
     for chunk in chunks:
         lanes.append("lane", batch(Frame(chunk[:32], 0, PAGE_SIZE, chunk)))
     begun = memory[:64].tobytes()
-    gap[0] += restored
     (pack,) = lanes.finish()
     data, opener = backend.objects[pack_name(pack.digest)], cipher.for_pack(pack.salt)
-    assert pack.salt in data[:64] and (pack.salt in begun) != restored
+    assert pack.salt in data[:64] and (pack.salt in begun) != restorable
     places = pack.entries[["offset", "stored"]].tolist()
     assert [opener.decrypt(data[at : at + size], at) for at, size in places] == chunks
 
