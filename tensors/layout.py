@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import re
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ Shape = tuple[int, ...]
 
 MAX_DIMENSIONS = 32
 MAX_TENSOR_SIZE = 1 << 48
+_WRAPPERS = re.compile(r"(?<![^.])_(orig_mod|checkpoint_wrapped_module|fsdp_wrapped_module)\.")
 
 
 class Dtype(NamedTuple):
@@ -103,6 +105,17 @@ class Piece:
 
     def _ends(self) -> list[int]:
         return [offset + size for offset, size in zip(self.offsets, self.sizes, strict=True)]
+
+
+def unwrapped_names(names: Collection[str]) -> dict[str, str]:
+    """Return each tensor's name without what DDP, torch.compile and activation checkpointing add to it.
+
+    A replica wraps its model otherwise, and transformers makes up the weights whose names it does not find.
+    """
+    plain = {name: _WRAPPERS.sub("", name) for name in names}
+    while plain and all(name.startswith("module.") for name in plain.values()):
+        plain = {name: one.removeprefix("module.") for name, one in plain.items()}
+    return plain if len(set(plain.values())) == len(plain) else {name: name for name in names}
 
 
 def encode_piece(piece: Piece) -> dict[str, Any]:

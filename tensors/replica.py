@@ -12,6 +12,7 @@ from cw_snapshot.storage.errors import SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.tensors.folder import FolderCopy
 from cw_snapshot.tensors.following import Arrays, MemoryCopy, VersionReader, WeightsVersion
+from cw_snapshot.tensors.layout import unwrapped_names
 from cw_snapshot.tensors.series import LATEST, Series
 
 
@@ -76,10 +77,10 @@ def export_checkpoint(
     """
     entry = series.open(commit)
     stem = prefix.removesuffix(".") + "." if prefix else ""
+    names = unwrapped_names([name.removeprefix(stem) for name in entry.tensors if name.startswith(stem)])
     chosen = {
-        replace(tensor, name=name.removeprefix(stem)): tensor
-        for name, tensor in entry.tensors.items()
-        if name.startswith(stem)
+        replace(entry.tensors[stem + name], name=plain): entry.tensors[stem + name]
+        for name, plain in names.items()
     }
     if prefix is None or not chosen:
         keys = ", ".join(sorted({name.partition(".")[0][:80] for name in entry.tensors})[:10])

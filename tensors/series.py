@@ -78,7 +78,7 @@ def _keys(key_file: str | os.PathLike[str] | None, passphrase: str | None) -> li
     if key_file:
         keys.append(KeyFile(read(key_file), os.fspath(key_file)))
     if passphrase:
-        keys.append(Passphrase(os.fsencode(passphrase.rstrip("\r\n")), "the passphrase given"))
+        keys.append(Passphrase(os.fsencode(passphrase.rstrip("\r\n")), "the caller"))
     return keys
 
 
@@ -94,6 +94,10 @@ class Series:
         key_file: str | os.PathLike[str] | None = None,
         passphrase: str | None = None,
     ) -> None:
+        if not isinstance(repository, str | os.PathLike | Repository) or not isinstance(name, str):
+            raise UsageError(
+                what=f"give a repository's path or URL, and a name; not {repository!r} and {name!r}"
+            )
         check_identity("name", name)
         if not isinstance(repository, Repository):
             repository = Repository.open(os.fspath(repository), _keys(key_file, passphrase))
@@ -122,7 +126,10 @@ class Series:
                     which == LATEST and not self._is_bad(commit)
                 ):
                     return commit
-        raise NoEntryError(name=self.name, what="nothing usable" if which == LATEST else f"no {which!r}")
+        raise NoEntryError(
+            name=self.name,
+            what=f"no {which!r}" if which != LATEST else "nothing usable" if self.ids() else "nothing",
+        )
 
     def read(self, id_: str) -> Commit:
         commit = self.repository.read_commit(SnapshotRef(self.name, id_))

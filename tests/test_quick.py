@@ -25,7 +25,7 @@ FEATURES = {
     "gpu", "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report",
     "resume", "s3", "several-runners", "spares", "standby", "users", "witnesses",
     "cannot-heal", "container-migration", "container-rollback", "gpu-migration", "spare-containers",
-    "nic-maintenance", "rdma-snapshots", "standby-caches", "rdma", "same-step", "weights",
+    "nic-maintenance", "rdma-snapshots", "standby-caches", "rdma", "same-step", "weights", "checkpoints",
 }  # fmt: skip
 
 

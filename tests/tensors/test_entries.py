@@ -45,6 +45,7 @@ def test_any_box_is_read_from_any_division(series, seed):
     assert all(np.array_equal(wanted[piece], expected[piece]) for piece in expected)
 
 
+@pytest.mark.quick("checkpoints")
 def test_a_rank_fetches_only_its_rows_and_unchanged_tensors_are_stored_once(series):
     array = np.random.default_rng(0).integers(0, 1 << 31, (4096, 2048), np.int32)
     first = save(series, [dict(cut("frozen", array, 1))])

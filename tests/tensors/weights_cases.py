@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import safetensors.torch
 import torch
 import torch.distributed as dist
@@ -126,6 +127,10 @@ def case_sharded_trainers_publish_without_a_gather():
         publisher.publish(state, version=rank)
         with refused("publish-failed", "the versions [0, 1, 2]"):
             publisher.close()
+        with Publisher(REPOSITORY, "whole") as whole:
+            whole.publish(training.model.state_dict(), version=0)
+        Follower(REPOSITORY, "whole").stage().apply(served.model)
+        assert_same(served.model[0].weight.full_tensor(), training.model[0].weight.full_tensor())
         if rank:
             with refused("usage", "rank 0 alone"):
                 Publisher(REPOSITORY, "plain").publish({"w": torch.ones(1)}, version=0)
@@ -135,6 +140,21 @@ def case_sharded_trainers_publish_without_a_gather():
         assert len(Follower(REPOSITORY, "stages").stage().state_dict()) == 3
 
     on_ranks(3, work)
+
+
+def case_wrappers_and_other_integers_make_no_difference():
+    def work(_):
+        model = Training().model
+        wrapped = torch.compile(torch.nn.parallel.DistributedDataParallel(model))
+        Publisher(REPOSITORY, NAME).publish(wrapped.state_dict(), version=np.int64(7)).result()
+        update = Follower(REPOSITORY, NAME).stage(torch.tensor(7))
+        assert_same_tensors(update.state_dict(), model.state_dict())
+        with torch.inference_mode():
+            served = Training(1).model
+        update.apply(torch.compile(served))
+        assert_same(served.state_dict(), model.state_dict())
+
+    on_ranks(1, work)
 
 
 def case_a_failed_publish_raises_in_the_training_loop():
@@ -155,6 +175,8 @@ def case_mistakes_of_a_publisher_are_refused_at_once():
     for options in ({"dtype": "bfloat16"}, {"keep_last": 0}, {"files": "missing"}, {"files": {"../x": b""}}):
         with refused("usage"):
             Publisher(REPOSITORY, NAME, **options)
+    with refused("usage", "path or URL"):
+        Follower(None, NAME)
     good = {"w": torch.ones(1)}
     for state, version in ((good, "1"), (good, -1), ({}, 1), ({"model": good}, 1), (Training().model, 1)):
         with refused("usage"):

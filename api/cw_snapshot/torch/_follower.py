@@ -15,7 +15,7 @@ from cw_snapshot.tensors.errors import TensorMismatchError
 from cw_snapshot.tensors.folder import FolderCopy
 from cw_snapshot.tensors.replica import Replica, StagedWeights
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
-from cw_snapshot.torch._publisher import piece_of
+from cw_snapshot.torch._publisher import piece_of, unwrapped, version_number
 from cw_snapshot.torch._staging import copyable, local_tensor, tensor_of
 from cw_snapshot.torch._values import dtype_named
 
@@ -53,8 +53,9 @@ class Follower:
 
         :raises NoEntryError: there is no such version.
         """
+        which = version if isinstance(version, str) else str(version_number(version))
         with self._lock:
-            return self._update(self._replica.stage(str(version)))
+            return self._update(self._replica.stage(which))
 
     def newer(self) -> Update | None:
         """Stage the latest version, unless it is the one staged last or there is none."""
@@ -96,11 +97,15 @@ class Update:
         :raises TensorMismatchError: a name or shape differs. The model is unchanged.
         """
         follower = self._follower
-        with follower._lock, torch.inference_mode():
-            pairs = _pairs(model.state_dict() if isinstance(model, torch.nn.Module) else model, self)
-            follower.version = follower.id = None
-            for target, source in pairs:
-                target.copy_(source)
+        with follower._lock:
+            # FSDP2 can't make its state_dict in inference mode; a model made in it changes only there.
+            with torch.inference_mode(False):
+                targets = unwrapped(model.state_dict() if isinstance(model, torch.nn.Module) else model)
+            with torch.inference_mode():
+                pairs = _pairs(targets, self)
+                follower.version = follower.id = None
+                for target, source in pairs:
+                    target.copy_(source)
             follower.version, follower.id = self.version, self.id
 
 
@@ -123,6 +128,6 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
             if local.numel():
                 pairs[id(source), local.data_ptr() or id(local)] = copyable(local, source[box])
     if faults:
-        fix = "apply it to the published model. A wrapper such as DDP's or torch.compile's changes all names."
+        fix = "apply it to a model of the published architecture, whose tensors have memory."
         raise TensorMismatchError(what=f"the model (version {update.version})", fix=fix, evidence=faults[:10])
     return list(pairs.values())

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import operator
 import os
 import threading
 import weakref
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,7 +21,7 @@ from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.errors import PublishFailedError
 from cw_snapshot.tensors.folder import is_small_file
-from cw_snapshot.tensors.layout import ByteArray, Piece
+from cw_snapshot.tensors.layout import ByteArray, Piece, unwrapped_names
 from cw_snapshot.tensors.publishing import VersionWriter
 from cw_snapshot.tensors.series import RepositoryLike, Series, check_keep_last
 from cw_snapshot.torch._staging import Staging, local_tensor
@@ -29,6 +31,8 @@ MAX_FILES_SIZE = 128 << 20
 """The most bytes of all small files together."""
 _FilePath = str | os.PathLike[str]
 
+_PATIENCE_SECONDS = 10
+_log = logging.getLogger("cw_snapshot")
 _publishers: weakref.WeakSet[Publisher] = weakref.WeakSet()
 
 
@@ -38,6 +42,24 @@ def piece_of(name: str, tensor: torch.Tensor, dtype: torch.dtype) -> Piece:
         return Piece.of_whole(name, dtype_name(dtype), tensor.shape)
     (chunk,) = tensor.__create_chunk_list__()
     return Piece(name, dtype_name(dtype), tuple(tensor.shape), tuple(chunk.offsets), tuple(chunk.sizes))
+
+
+def version_number(version: Any) -> int:
+    """Return an integer of Python, numpy or torch as an int."""
+    with suppress(TypeError):
+        if 0 <= (number := operator.index(version)) < 1 << 53:
+            return number
+    raise UsageError(what=f"version is {version!r}: give an integer from 0 on, such as the step")
+
+
+def unwrapped(state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return a model's tensors by the names that they have without wrappers."""
+    if not isinstance(state, Mapping) or not state:
+        raise UsageError(what="weights are tensors by name: give model.state_dict()")
+    for name, tensor in state.items():
+        if not isinstance(name, str) or not isinstance(tensor, torch.Tensor):
+            raise UsageError(what=f"{name!r} is a {type(tensor).__name__}: give only tensors, by name")
+    return {plain: state[name] for name, plain in unwrapped_names(state).items()}
 
 
 class Publisher:
@@ -90,8 +112,8 @@ class Publisher:
 
         :param version: a label, such as the step. It may repeat or go back: "latest" is the last published.
         """
-        if type(version) is not int or not 0 <= version < 1 << 53:
-            raise UsageError(what=f"version is {version!r}: give a number from 0 on, such as the step")
+        version = version_number(version)
+        state_dict = unwrapped(state_dict)
         pieces, dtypes = self._describe(state_dict)
         if self._visible:
             self._visible.exception()  # it reads the same host memory
@@ -121,12 +143,8 @@ class Publisher:
         self.close()
 
     def _describe(self, state: Mapping[str, torch.Tensor]) -> tuple[list[Piece], dict[str, torch.dtype]]:
-        if not isinstance(state, Mapping) or not state:
-            raise UsageError(what="publish takes tensors by name: give model.state_dict()")
         dtypes = {}
         for name, tensor in state.items():
-            if not isinstance(name, str) or not isinstance(tensor, torch.Tensor):
-                raise UsageError(what=f"{name!r} is a {type(tensor).__name__}: publish only tensors, by name")
             check_tensor(name, local_tensor(tensor))
             wanted = self._dtype if self._dtype and tensor.is_floating_point() else tensor.dtype
             dtypes[name] = wanted if wanted.itemsize <= tensor.itemsize else tensor.dtype
@@ -134,7 +152,12 @@ class Publisher:
 
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):
-            self._group = dist.new_group(backend="gloo")
+            waiting = "publish waits for the other ranks: with DTensors, every rank must call it"
+            (warning := threading.Timer(_PATIENCE_SECONDS, _log.warning, [waiting])).start()
+            try:
+                self._group = dist.new_group(backend="gloo")
+            finally:
+                warning.cancel()
         if (group := self._group) is None:
             if dist.is_available() and dist.is_initialized() and dist.get_rank() != 0:
                 raise UsageError(
@@ -206,7 +229,7 @@ def _finish_at_exit() -> None:
         try:
             publisher.close()
         except CwError as error:
-            logging.getLogger("cw_snapshot").error("%s", error)
+            _log.error("%s", error)
 
 
 # Unlike `atexit`, this runs while thread pools still take work.
