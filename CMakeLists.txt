@@ -32,6 +32,7 @@ add_subdirectory(criu_cow_c)
 add_subdirectory(cuda_ckpt_c)
 add_subdirectory(nccl_ckpt_c)
 add_subdirectory(nccl_net_c)
+add_subdirectory(probe_c)
 add_subdirectory(standby_c)
 add_subdirectory(storage_c)
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from copy import copy
+from itertools import groupby
 from typing import Any
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
-from cw_snapshot.cli.base.parameters import renamed_option
+from cw_snapshot.cli.base.parameters import parse_seconds, renamed_option
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.lab import host_names, labs, namespaces, network
+from cw_snapshot.lab import fabric, host_names, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
 
 
@@ -60,16 +62,20 @@ def lab_command() -> None:
     "--nic-count",
     "nics",
     formerly="--nics",
-    default=2,
-    show_default=True,
-    help="NICs of each node: eth0, eth1, …",
+    type=int,
+    help="NICs of each node: eth0, eth1, … (2; 1 with --leaves).",
 )
+@click.option("--leaves", default=0, help="Join the nodes by so many leaf routers: leaf1, leaf2, …")
+@click.option("--spines", default=0, help="Join the leaves by so many spines, with ECMP: spine1, spine2, …")
 @click.option("--etcd", is_flag=True, help="Keep the cluster's state in a real etcd: etcd1, etcd2, etcd3.")
-def up_command(context: CommandContext, name: str, nodes: int, nics: int, etcd: bool) -> None:
+def up_command(
+    context: CommandContext, name: str, nodes: int, nics: int | None, leaves: int, spines: int, etcd: bool
+) -> None:
     """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
     with callers_core_limit():  # agents pass it on to jobs
-        lab, made = labs.up(name, nodes, nics, etcd=etcd)
+        nics = (1 if leaves else 2) if nics is None else nics
+        lab, made = labs.up(name, nodes, nics, etcd=etcd, leaves=leaves, spines=spines)
     document = {**_describe(lab), "made": made}
 
     def text() -> None:
@@ -124,10 +130,19 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
 @click.argument("node")
 @click.argument("nic")
 def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic: str) -> None:
-    """Cut the link of one NIC, as if its cable were pulled."""
+    """Cut the link of one NIC, as if its cable were pulled.
+
+    NODE and NIC may also be a leaf and a spine. Their link then leaves the routes, unless it is cut silently.
+    """
     require_root()
     lab = labs.find(name)
-    network.cut(lab.plan, lab.node(node), nic, silent=silent)
+    if node in lab.plan.routers and nic in lab.plan.routers:
+        link = fabric.find_link(lab.plan, node, nic)
+        fabric.set_cut(lab.plan, lab.folder, link, cut=not silent)
+        for direction in (link, link.reverse) if silent else ():
+            fabric.degrade(lab.folder, direction, loss=1)
+    else:
+        network.cut(lab.plan, lab.node(node), nic, silent=silent)
     how = network.LinkState.SILENT if silent else network.LinkState.CUT
     document = {"lab": name, "node": node, "nic": nic, "link": how.value}
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {how}"))
@@ -139,12 +154,81 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
 @click.argument("node")
 @click.argument("nic")
 def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -> None:
-    """Reconnect a NIC whose link was cut."""
+    """Reconnect a NIC whose link was cut.
+
+    NODE and NIC may also be the two ends of a link that was cut or degraded, such as spine2 and leaf1.
+    """
     require_root()
     lab = labs.find(name)
-    network.repair(lab.plan, lab.node(node), nic)
+    if node in lab.plan.routers or nic in lab.plan.routers:
+        fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, node, nic), cut=False)
+    else:
+        network.repair(lab.plan, lab.node(node), nic)
     document = {"lab": name, "node": node, "nic": nic, "link": network.LinkState.UP.value}
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.LinkState.UP}"))
+
+
+def _parse_percent(text: str) -> float:
+    if not re.fullmatch(r"(\d+(\.\d{0,4})?|\.\d{1,4}) ?%|0", text.strip()) or float(text.strip(" %")) > 100:
+        raise ValueError(f"{text!r} is not a share from 0.0001% to 100%, with its percent sign")
+    return float(text.strip(" %")) / 100
+
+
+@command("degrade", ExitCode.NOT_FOUND)
+@settings_options()
+@_lab_option
+@click.option(
+    "--loss", type=_parse_percent, metavar="PERCENT", help="Drop this share of packets, such as 1%."
+)
+@click.option(
+    "--queue",
+    type=parse_seconds,
+    metavar="DURATION",
+    help="Add bursts of traffic that queue so long, such as 1ms.",
+)
+@click.argument("source", metavar="FROM")
+@click.argument("target", metavar="TO")
+def degrade_command(
+    context: CommandContext, name: str, loss: float | None, queue: float | None, source: str, target: str
+) -> None:
+    """Spoil one direction of one link of a leaf-spine lab, in place of its earlier faults.
+
+    FROM and TO are a leaf and a spine, or a leaf and one of its nodes (n1, or n1:eth1). A link with a queue
+    carries 50 Mbit/s. `lab reconnect FROM TO` repairs it.
+
+    \b
+    cw-snapshot lab degrade spine2 leaf1 --loss 1%
+    """
+    require_root()
+    if loss is None and queue is None:
+        raise UsageError(what="give --loss, --queue or both")
+    if queue and not 0.0005 <= queue <= 0.02:
+        raise UsageError(what="--queue must be 0.5ms to 20ms")
+    lab = labs.find(name)
+    link = fabric.find_link(lab.plan, source, target)
+    if any(
+        one["cut"] and one["source"] == link.source and one["target"] == link.target
+        for one in fabric.faults(lab.folder)
+    ):
+        raise UsageError(what=f"that link is cut: run `cw-snapshot lab reconnect {source} {target}` first")
+    fabric.degrade(lab.folder, link, loss or 0, queue or 0)
+    fault = {
+        "source": link.source,
+        "target": link.target,
+        "cut": False,
+        "loss": loss or 0,
+        "queue_seconds": queue or 0,
+    }
+    context.emit("lab-degrade", {"lab": name, **fault}, lambda: click.echo(_fault_text(fault)))
+
+
+def _fault_text(fault: dict[str, Any]) -> str:
+    parts = {
+        f"{100 * fault['loss']:g} % loss": fault["loss"],
+        f"a queue of {1e3 * fault['queue_seconds']:g} ms": fault["queue_seconds"],
+    }
+    what = "cut" if fault["cut"] else ", ".join(text for text, value in parts.items() if value) or "up"
+    return f"{fault['source']} -> {fault['target']}: {what}"
 
 
 @command("kill", ExitCode.NOT_FOUND)
@@ -264,9 +348,12 @@ def _describe(lab: Lab) -> dict[str, Any]:
                 "state": _state(lab, node.name, links),
                 "nics": [nic.to_json() for nic in network.nics(node, links)],
                 "processes": len(namespaces.processes([node.namespace])),
+                "leaf": node.leaf or None,
             }
             for node in lab.plan.members
         ],
+        "spines": list(lab.plan.routers[lab.plan.leaves :]),
+        "link_faults": fabric.faults(lab.folder),
         "etcd": [
             {"member": member, "endpoint": lab.etcd.endpoints[member], "state": lab.etcd.state(member)}
             for member in lab.etcd_members("etcd")
@@ -282,7 +369,7 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
             node["address"],
             nic["nic"],
             nic["ipv4"],
-            nic["ipv6"],
+            nic["ipv6"] or "-",
             nic["link"],
             str(node["processes"]),
             node["state"],
@@ -292,6 +379,16 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
         for nic in node["nics"]
     ]
     print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
+    for lab in (lab for lab in documents if lab["spines"]):
+        leaves = groupby(lab["nodes"], key=lambda node: node["leaf"])
+        rows_of_leaves = [
+            (lab["lab"], leaf, " ".join(node["node"] for node in own), " ".join(lab["spines"]))
+            for leaf, own in leaves
+        ]
+        click.echo()
+        print_table(("LAB", "LEAF", "NODES", "SPINES"), rows_of_leaves)
+        for fault in lab["link_faults"]:
+            click.echo(_fault_text(fault))
     members = [(lab["lab"], *member.values()) for lab in documents for member in lab["etcd"]]
     if members:
         click.echo()
@@ -304,6 +401,7 @@ for _command in (
     down_command,
     exec_command,
     cut_command,
+    degrade_command,
     reconnect_command,
     kill_command,
     revive_command,

@@ -14,6 +14,7 @@ from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.cli.network_disable_cmd import disable_command, enable_command
+from cw_snapshot.cli.network_probe_cmd import NICS, probe_command
 from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_plugin
@@ -21,7 +22,6 @@ from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_pl
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
 
-_NICS = "^docker,virbr"
 _PARTS = {"pair": "pair", "nic": "NIC", "switch": "switch side"}
 _MAX_FAULTS_SHOWN = 40
 _MEANINGS = {
@@ -38,9 +38,7 @@ def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callabl
     option = partial(click.option, hidden=hidden)
     options = (
         option("--nodes", type=NodeNames(), help="The nodes to test; at least two."),
-        option(
-            "--nics", metavar="NAMES", default=_NICS, help=f"The NICs to test, in NCCL's syntax ({_NICS})."
-        ),
+        option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax ({NICS})."),
         option(
             "--within",
             type=parse_seconds,
@@ -100,6 +98,7 @@ def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> 
 
 
 network_command.add_command(test_command)
+network_command.add_command(probe_command)
 network_command.add_command(disable_command)
 network_command.add_command(enable_command)
 network_command.add_command(plugin_path_command)

@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
+from ipaddress import ip_interface
 from json import JSONDecodeError
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ STORE_SCHEMA = "cw-snapshot/cluster/2"
 """The schema of a file with a `store`. Older commands refuse it; they would keep records of their own."""
 
 _TLS_KEYS = ("authority", "certificate", "key")
-_KEYS = ("schema", *_TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "store")
+_KEYS = ("schema", *_TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "switches", "store")
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):(\d{1,5})")
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
 _PREFIX = re.compile(r"(/[A-Za-z0-9_.-]+)+")
@@ -108,6 +109,8 @@ class ClusterFile:
     """Whether `node_states` is given but is no path. The default folder would then hide drained nodes."""
     zones: Mapping[str, str] = field(default_factory=dict)
     """The zone or rack of the nodes for which the file names one. Witnesses are spread over them."""
+    switches: Mapping[str, str] = field(default_factory=dict)
+    """The name of the switch that has each of these IP addresses, for `network probe`."""
 
     @classmethod
     def load(cls, path: Path) -> ClusterFile:
@@ -179,7 +182,7 @@ class ClusterFileParser:
             states = self._path("node_states", top["node_states"], self.warnings)
         if "store" in top:
             store = self._store(top["store"], (authority, certificate, key_file))
-        zones = self._zones(top.get("zones", {}), nodes)
+        zones, switches = self._zones(top.get("zones", {}), nodes), self._switches(top.get("switches", {}))
         return ClusterFile(
             self.path,
             nodes,
@@ -193,7 +196,26 @@ class ClusterFileParser:
             warnings=tuple(self.warnings),
             node_states_invalid="node_states" in top and states is None,
             zones=zones,
+            switches=switches,
         )
+
+    def _switches(self, value: object) -> dict[str, str]:
+        if not isinstance(value, dict) or not all(isinstance(one, list) for one in value.values()):
+            self.warnings.append('switches: is not an object of lists; write {"NAME": ["ADDRESS", …], …}')
+            return {}
+        names: dict[str, str] = {}
+        for name, addresses in value.items():
+            for address in addresses:
+                try:
+                    first = names.setdefault(str(ip_interface(str(address).strip()).ip), name)
+                except ValueError:
+                    self.warnings.append(f"switches.{_word(name)}: {_shown(address)} is not an IP address")
+                    continue
+                if first != name:
+                    self.warnings.append(
+                        f"switches.{_word(name)}: {address} is also an address of {_word(first)}"
+                    )
+        return names
 
     def _zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
         if not isinstance(value, dict) or not all(isinstance(zone, str) for zone in value.values()):

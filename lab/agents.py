@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.lab import host_names, namespaces
+from cw_snapshot.lab import fabric, host_names, namespaces
 from cw_snapshot.lab.etcd import PREFIX
 from cw_snapshot.lab.topology import LabNode, LabTopology
 
@@ -77,6 +77,8 @@ def write_cluster(plan: LabTopology, folder: Path, etcd: Sequence[str] = ()) -> 
         "nodes": {node.name: f"{node.address}:{PORT}" for node in plan.members},
         "node_states": STATES,
     }
+    if plan.leaves:
+        document["switches"] = fabric.addresses(plan)
     if etcd:
         document |= {"schema": _STORE_SCHEMA, "store": {"etcd": {"endpoints": [*etcd], "prefix": PREFIX}}}
     path.write_text(json.dumps(document, indent=1) + "\n")

@@ -23,7 +23,15 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.lab import agents, namespaces, network
 from cw_snapshot.lab.etcd import ROOT, LabEtcd, program
-from cw_snapshot.lab.topology import MAX_NICS, MAX_NODES, LabNode, LabTopology, free_block
+from cw_snapshot.lab.topology import (
+    MAX_LEAVES,
+    MAX_NICS,
+    MAX_NODES,
+    MAX_SPINES,
+    LabNode,
+    LabTopology,
+    free_block,
+)
 from cw_snapshot.lab.topology import network as block_network
 from cw_snapshot.snapshot.native import tool
 
@@ -201,29 +209,39 @@ class Lab:
         draft.replace(self._mark_path(node, kind))
 
 
-def up(name: str, nodes: int, nics: int, *, etcd: bool = False) -> tuple[Lab, bool]:
+def up(
+    name: str, nodes: int, nics: int, *, etcd: bool = False, leaves: int = 0, spines: int = 0
+) -> tuple[Lab, bool]:
     """Create a lab, unless it is already up and intact. Return the lab, and whether it is new.
 
     First removes what an interrupted `up` or `down` left of a lab with the same name.
 
     :param etcd: keep the cluster's state in an etcd of three members.
-    :raises LabDiffersError: the lab is already up, with another number of nodes or NICs, or without etcd.
+    :param leaves: with `spines`, join the nodes by so many routers.
+    :raises LabDiffersError: the lab is already up, with another shape or without etcd.
     """
     from cw_snapshot.lab import certificates  # cryptography is slow to import
 
     _check(name, nodes, nics)
+    if (leaves or spines) and not (2 <= leaves <= min(nodes, MAX_LEAVES) and 1 <= spines <= MAX_SPINES):
+        raise UsageError(
+            what=f"a leaf-spine lab has 2 to {MAX_LEAVES} leaves, each with a node, "
+            f"and 1 to {MAX_SPINES} spines; not {leaves} leaves, {spines} spines and {nodes} nodes"
+        )
     for needed in ("etcd", "etcdctl") if etcd else ():
         program(needed)
     with _lock():
         found = _read(name)
         if found is not None and not network.missing_parts(found.plan):
             lacks = ", and without etcd" if etcd and not found.has_etcd else ""
-            if lacks or (found.plan.nodes, found.plan.nics) != (nodes, nics):
+            if lacks or found.plan != LabTopology(name, nodes, nics, found.plan.block, leaves, spines):
+                if found.plan.leaves or leaves:
+                    lacks = f", {found.plan.leaves} leaves and {found.plan.spines} spines{lacks}"
                 raise LabDiffersError(lab=name, nodes=found.plan.nodes, nics=found.plan.nics, etcd=lacks)
             agents.start_missing(found.plan, found.folder)
             return found, False
         _remove(name)
-        plan = LabTopology(name, nodes, nics, _choose_block(name))
+        plan = LabTopology(name, nodes, nics, _choose_block(name), leaves, spines)
         lab = Lab(plan, FOLDER / name)
         try:
             network.create(plan)
@@ -307,7 +325,9 @@ def _remove(name: str) -> None:
 def _write(plan: LabTopology) -> None:
     folder = FOLDER / plan.name
     temporary = folder / "lab.json.new"
-    temporary.write_text(json.dumps({"schema": SCHEMA, **asdict(plan)}, indent=1) + "\n")
+    # Earlier releases know no routers, and can read a flat lab's record only without them.
+    record = {key: value for key, value in asdict(plan).items() if value}
+    temporary.write_text(json.dumps({"schema": SCHEMA, **record}, indent=1) + "\n")
     temporary.replace(folder / "lab.json")
 
 

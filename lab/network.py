@@ -13,7 +13,7 @@ from ipaddress import IPv4Network
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.lab import namespaces
+from cw_snapshot.lab import fabric, namespaces
 from cw_snapshot.lab.topology import (
     HOST_PORT,
     LabNode,
@@ -99,6 +99,8 @@ def create(plan: LabTopology) -> None:
     )
     for node in plan.members:
         _make_node(plan, node)
+    if plan.leaves:
+        fabric.create(plan)
 
 
 def add_etcd_addresses(plan: LabTopology) -> None:
@@ -127,7 +129,7 @@ def _make_node(plan: LabTopology, node: LabNode) -> None:
         commands += [
             f"address add {port.ipv4} dev {port.nic}",
             # The address is ours alone: skip the second of duplicate address detection.
-            f"address add {port.ipv6} dev {port.nic} nodad",
+            *[f"address add {port.ipv6} dev {port.nic} nodad"] * (not port.gateway),
             f"link set {port.nic} up",
         ]
     if node.nics:
@@ -231,6 +233,8 @@ def links(plan: LabTopology) -> dict[str, LinkState]:
 def nics(node: LabNode, links_now: dict[str, LinkState]) -> list[NicState]:
     """Return the addresses and link states of a node's NICs."""
     return [
-        NicState(p.nic, str(p.ipv4.ip), str(p.ipv6.ip), links_now.get(p.name, LinkState.CUT))
+        NicState(
+            p.nic, str(p.ipv4.ip), "" if p.gateway else str(p.ipv6.ip), links_now.get(p.name, LinkState.CUT)
+        )
         for p in node.nics
     ]

@@ -8,8 +8,8 @@
                        node n1     node n2            namespaces `cwlab-NAME.n1`, …
                        eth1 eth0 mgmt0
 
-The bridges live in a namespace of their own: the host gets one interface, no rule of its firewall
-sees the job's traffic, and deleting the namespaces leaves nothing.
+The bridges live in a namespace of their own: the host gets one interface, no rule of its firewall sees the
+job's traffic, and deleting the namespaces leaves nothing. `fabric.py` has the picture of a leaf-spine lab.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2s
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 
 MAX_NODES = 200
 MAX_NICS = 16
+MAX_LEAVES, MAX_SPINES = 32, 16
 MANAGEMENT = "mgmt0"
 """Name of the management NIC in every node. Only isolating or killing the node cuts it."""
 HOST_PORT = "host"
@@ -32,7 +33,7 @@ _FIRST_BLOCK, _BLOCKS = 64, 64
 """The first value and the number of values of N in 10.N.0.0/16, a lab's network: 10.64.0.0/16 to
 10.127.0.0/16.
 """
-_MANAGEMENT_NET = 255
+_GATEWAY_NETS, _MANAGEMENT_NET = 128, 255
 _HOST_NUMBER = 254
 _ETCD_NUMBERS = (251, 252, 253)
 
@@ -47,6 +48,8 @@ class LabPort:
     """The name of the bridge's end of the veth pair, in the namespace that holds the lab's bridges."""
     ipv4: IPv4Interface
     ipv6: IPv6Interface
+    gateway: str = ""
+    """In a leaf-spine lab, the leaf's address on this cable. Such a NIC gets no IPv6 address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ class LabNode:
     namespace: str
     management: LabPort
     nics: tuple[LabPort, ...]
+    leaf: str = ""
 
     @property
     def address(self) -> str:
@@ -77,6 +81,22 @@ class LabTopology:
     nodes: int
     nics: int
     block: int
+    leaves: int = 0
+    """0 for a flat lab, in which NICs of one name share a bridge."""
+    spines: int = 0
+
+    @property
+    def routers(self) -> tuple[str, ...]:
+        """The leaves, then the spines."""
+        counts = {"leaf": self.leaves, "spine": self.spines}
+        return tuple(f"{kind}{number + 1}" for kind, count in counts.items() for number in range(count))
+
+    def neighbours(self, router: str) -> tuple[str, ...]:
+        return self.routers[self.leaves :] if router.startswith("leaf") else self.routers[: self.leaves]
+
+    def namespace_of(self, name: str) -> str:
+        """Return the namespace of a node or router."""
+        return f"cwlab-{self.name}.{name}"
 
     @property
     def switch(self) -> str:
@@ -105,7 +125,7 @@ class LabTopology:
 
     @property
     def bridges(self) -> tuple[str, ...]:
-        return ("br-mgmt", *(f"br-eth{nic}" for nic in range(self.nics)))
+        return ("br-mgmt", *dict.fromkeys(port.bridge for node in self.members for port in node.nics))
 
     @property
     def members(self) -> tuple[LabNode, ...]:
@@ -116,16 +136,27 @@ class LabTopology:
 
     @property
     def namespaces(self) -> tuple[str, ...]:
-        """The names of all the lab's network namespaces: those of the nodes, then the one that holds the
-        bridges.
+        """The names of all the lab's network namespaces: those of the nodes and routers, then the one that
+        holds the bridges.
         """
-        return (*(node.namespace for node in self.members), self.switch)
+        return (
+            *(node.namespace for node in self.members),
+            *map(self.namespace_of, self.routers),
+            self.switch,
+        )
 
     def _node(self, number: int) -> LabNode:
         name = f"n{number}"
         management = self._port(number, MANAGEMENT, "br-mgmt", _MANAGEMENT_NET)
-        nics = (self._port(number, f"eth{k}", f"br-eth{k}", k) for k in range(self.nics))
-        return LabNode(name, f"cwlab-{self.name}.{name}", management, tuple(nics))
+        nics = [self._port(number, f"eth{k}", f"br-eth{k}", k) for k in range(self.nics)]
+        if not self.leaves:
+            return LabNode(name, self.namespace_of(name), management, tuple(nics))
+        cabled = (
+            replace(port, bridge=f"br-{port.name}", gateway=str(self._ipv4(_GATEWAY_NETS + k, number).ip))
+            for k, port in enumerate(nics)
+        )
+        leaf = f"leaf{1 + (number - 1) * self.leaves // self.nodes}"
+        return LabNode(name, self.namespace_of(name), management, tuple(cabled), leaf)
 
     def _port(self, node: int, nic: str, bridge: str, net: int) -> LabPort:
         ipv6 = IPv6Network(f"fd63:7700:{self.block:x}:{net:x}::/64")
@@ -146,7 +177,7 @@ def host_interface(lab: str) -> str:
 
 def belongs_to_lab(namespace: str, lab: str) -> bool:
     """Return whether a namespace with this name is part of the lab."""
-    return re.fullmatch(rf"cwlab-{re.escape(lab)}\.(n\d+|switch)", namespace) is not None
+    return re.fullmatch(rf"cwlab-{re.escape(lab)}\.((n|leaf|spine)\d+|switch)", namespace) is not None
 
 
 def network(block: int) -> IPv4Network:

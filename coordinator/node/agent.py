@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.node.spawner import WorkerLauncher
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_FILE
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
@@ -155,6 +156,10 @@ class Agent:
         self.moves.start(address)
         self._sweeper.start()
         nic_maintenance.keep_copying(self._settings.state_dir)
+        if (self._settings.state_dir / ALWAYS_ON_FILE).exists():
+            from cw_snapshot.coordinator.node.probing.answers import resume_always_on
+
+            resume_always_on(self._settings)
         host, _, port = address.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._exempt_agent_port()

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.messages import same_step, topics
+from cw_snapshot.coordinator.protocol.messages import probes, same_step, topics
 from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, CONTAINER_FLOW
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
@@ -127,6 +127,14 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
             topics.LINK_CLOSE: topics.LINK_CLOSE.answered_by(link_probe.close),
         }
         return handlers[topic]
+    if topic == probes.NIC_FACTS:
+        from cw_snapshot.coordinator.node.monitoring import link_probe
+
+        return probes.NIC_FACTS.answered_by(link_probe.nic_facts)
+    if topic in (probes.PROBE_OPEN, probes.PROBE_START, probes.PROBE_READ, probes.PROBE_STOP):
+        from cw_snapshot.coordinator.node.probing import answers
+
+        return answers.HANDLERS[topic]
     if topic.startswith(same_step.STATUS):
         from cw_snapshot.coordinator.node.same_step.answers import HANDLERS
 

@@ -15,8 +15,8 @@ GROUPS = {
     "repo key": ["list", "add", "remove"],
     "policy": list(POLICY_COMMANDS),
     "cluster": list(CLUSTER_COMMANDS),
-    "lab": ["up", "status", "down", "cut", "reconnect"],
-    "network": ["test", "plugin-path"],
+    "lab": ["up", "status", "down", "cut", "degrade", "reconnect"],
+    "network": ["test", "probe", "plugin-path"],
     "weights": ["follow"],
 }
 NAMES = [[name] for name in COMMANDS if name not in GROUPS]

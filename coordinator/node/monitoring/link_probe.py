@@ -17,11 +17,14 @@ import struct
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from typing import Any
 
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.protocol.messages.probes import NicFactsAnswer, NicFactsJson
 from cw_snapshot.coordinator.protocol.messages.topics import (
     LinkListenAnswer,
     LinkListenQuestion,
@@ -38,7 +41,9 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.native import tool
 
 _NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20
-_SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1
+_SIOCETHTOOL, _ETHTOOL_GSET, _ETHTOOL_GDRVINFO = 0x8946, 1, 3
+_DRIVER = struct.Struct("4x32s32s32s96x")
+"""The name, version and firmware in struct ethtool_drvinfo."""
 _SPEED = struct.Struct("12xH14xH14x")
 """The layout that unpacks the low and high 16 bits of a NIC's link speed from struct ethtool_cmd
 (linux/ethtool.h).
@@ -48,27 +53,46 @@ _tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
 
 def nics(_node: str, _settings: Settings, _question: LinkTestQuestion) -> NicsAnswer:
     """Answer the coordinator's question `nics`: this node's NICs that have a global address."""
+    return {"nics": [nic for nic, _ in _nics_with_mtus()]}
+
+
+def nic_facts(_node: str, _settings: Settings, _question: NoAnswer) -> NicFactsAnswer:
+    """Answer the coordinator's question `probe-nics`: the same NICs, with what should be alike on
+    all nodes.
+    """
+    found: list[NicFactsJson] = []
+    for nic, mtu in _nics_with_mtus():
+        texts = _ethtool(nic["name"], _ETHTOOL_GDRVINFO, _DRIVER)
+        driver, version, firmware = (text.partition(b"\0")[0].decode(errors="replace") for text in texts)
+        found.append({**nic, "mtu": mtu, "driver": f"{driver} {version}".strip(), "firmware": firmware})
+    return {"nics": found}
+
+
+def _nics_with_mtus() -> Iterator[tuple[NicJson, int]]:
     shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
-    found: list[NicJson] = []
     for link in json.loads(shown.stdout.decode(errors="replace")):
         usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
         if usable and "LOOPBACK" not in link["flags"]:
             best = min(usable, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
             name, address = link["ifname"], f"{best['local']}/{best['prefixlen']}"
             carrier = "LOWER_UP" in link["flags"]
-            found.append({"name": name, "address": address, "carrier": carrier, "speed": _speed(name)})
-    return {"nics": found}
+            yield {"name": name, "address": address, "carrier": carrier, "speed": _speed(name)}, link["mtu"]
 
 
 def _speed(nic: str) -> int:
     """Return a NIC's speed in Mbit/s; 0 if the driver does not tell. It is not read from /sys, which may show
     another network namespace.
     """
-    command = ctypes.create_string_buffer(struct.pack("I", _ETHTOOL_GSET), _SPEED.size)
+    low, high = _ethtool(nic, _ETHTOOL_GSET, _SPEED)
+    return 0 if high == 0xFFFF else int(high << 16 | low)
+
+
+def _ethtool(nic: str, number: int, layout: struct.Struct) -> tuple[Any, ...]:
+    """Return the driver's answer to an ethtool command; zeros if it has none."""
+    command = ctypes.create_string_buffer(struct.pack("I", number), layout.size)
     with suppress(OSError), socket.socket() as handle:
         fcntl.ioctl(handle, _SIOCETHTOOL, struct.pack("16sP16x", nic.encode(), ctypes.addressof(command)))
-    low, high = _SPEED.unpack(command.raw)
-    return 0 if high == 0xFFFF else int(high << 16 | low)
+    return layout.unpack(command.raw)
 
 
 def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> LinkListenAnswer:

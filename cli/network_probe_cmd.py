@@ -1,0 +1,166 @@
+"""`cw-snapshot network probe`: name the faulty link between two switches, or clear the network."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from statistics import median
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import parse_seconds
+from cw_snapshot.cli.base.tables import printable, truncate
+from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.errors import ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.verdict import FabricLink, NetworkVerdict
+
+NICS = "^docker,virbr"
+_SHORTEST, _LONGEST, _SHOWN = 3, 3600, 5
+_MEANINGS = {
+    ExitCode.OK: "the network is clear",
+    ExitCode.REFUSED: "the nodes have no NICs that could probe each other",
+    ExitCode.ABORTED: "fewer than two agents answer; with --off, one could not be told",
+    ExitCode.NOT_FOUND: "no such node",
+    ExitCode.WARNINGS: "unsure; with --always, a node or NIC is left out",
+    ExitCode.FAILURES: "a link is faulty",
+}
+
+dscp_option = click.option(
+    "--dscp",
+    type=click.IntRange(0, 63),
+    metavar="N",
+    help="The job's DSCP, so that probes share its queues (from NCCL_IB_TC, or 0).",
+)
+
+
+def choose_dscp(given: int | None) -> int:
+    """Return --dscp, or else the DSCP of the traffic class that NCCL is told to use here."""
+    if given is not None or not (text := os.getenv("NCCL_IB_TC", "").strip()):
+        return given or 0
+    try:
+        return max(int(text, 0), 0) >> 2 & 63
+    except ValueError:
+        raise UsageError(what=f"NCCL_IB_TC is {text!r}, which is no number: give --dscp") from None
+
+
+@command("probe", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@settings_options("cluster")
+@click.option("--nodes", type=NodeNames(), help="The nodes to probe between (all of the cluster).")
+@click.option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to probe, in NCCL's syntax ({NICS}).")
+@click.option(
+    "--for", "seconds", type=parse_seconds, metavar="DURATION", default="30s", help="How long to probe (30s)."
+)
+@dscp_option
+@click.option("--always", is_flag=True, help="Tell the agents to probe from now on, and end.")
+@click.option("--off", is_flag=True, help="Tell all agents to stop that.")
+def probe_command(
+    context: CommandContext,
+    nodes: list[str] | None,
+    nics: str,
+    seconds: float,
+    dscp: int | None,
+    always: bool,
+    off: bool,
+) -> int:
+    """Send small probes between the nodes' NICs, and name the link that loses or delays them.
+
+    The verdict is a faulty link with its evidence, "unsure" with the candidates, or "clear" with the links
+    seen and a bound on their loss. Probes take under 1 Mbit/s of a NIC with an MTU of 1500, so jobs can run
+    meanwhile.
+
+    With --always, `links JOB`, the status page, and a policy runner and its metrics use the verdict.
+
+    \b
+    cw-snapshot network probe --nodes n1,n2,n3,n4 --nics eth --for 30s
+    """
+    from cw_snapshot.coordinator.fabric import run
+
+    source = click.get_current_context().get_parameter_source
+    given = {
+        name
+        for name in ("nodes", "nics", "seconds", "dscp", "always")
+        if source(name) is ParameterSource.COMMANDLINE
+    }
+    if (off and given) or (always and "seconds" in given):
+        raise UsageError(what="--off takes no other option, and --always no --for")
+    if not _SHORTEST <= seconds <= _LONGEST:
+        raise UsageError(what=f"--for must be {_SHORTEST}s to 1h; to probe for longer, give --always")
+    everybody = list(context.cluster().nodes)
+    if off:
+        errors = run.turn_off(context.settings, everybody)
+        for error in errors.values():
+            note(f"warning: it may still probe. {error.message}")
+        document = {"always": False, "left_out": {node: error.message for node, error in errors.items()}}
+        context.emit("network-probe-always", document, lambda: click.echo("probing is off"))
+        return int(ExitCode.ABORTED if errors else ExitCode.OK)
+    if len(chosen := list(dict.fromkeys(nodes or everybody))) < 2:
+        raise UsageError(what="probes need at least two nodes: give --nodes A,B")
+    if always:
+        started, left_out = run.turn_on(context.settings, chosen, nics, choose_dscp(dscp))
+        for name, why in left_out.items():
+            note(f"warning: {name} is left out: {why}")
+        document = {"always": True, "left_out": left_out}
+        context.emit("network-probe-always", document, lambda: click.echo(f"{started}, from now on"))
+        return int(ExitCode.WARNINGS if left_out else ExitCode.OK)
+
+    def tell(line: str) -> None:
+        note(f"{line}, for {seconds:g} s")
+
+    with (
+        interruptible(),
+        run.probing(context.settings, chosen, nics, choose_dscp(dscp), seconds, tell) as probes,
+    ):
+        time.sleep(seconds)
+        verdict = probes.verdict(required=chosen)
+    lines = [*delay_lines(verdict), *verdict_lines(verdict)]
+    context.emit("network-probe", verdict.to_json(), lambda: click.echo("\n".join(lines)))
+    return int(verdict.exit_code)
+
+
+def delay_lines(verdict: NetworkVerdict) -> Iterator[str]:
+    if verdict.delays:
+        worst = max(verdict.delays, key=lambda one: one.delay_us)
+        usual, error = (
+            median(getattr(one, name) for one in verdict.delays) for name in ("delay_us", "error_us")
+        )
+        yield printable(
+            f"one-way delay: {usual:.1f} ± {error:.1f} µs (median); the longest is {worst.delay_us:.1f} ± "
+            f"{worst.error_us:.1f} µs, {worst.source} -> {worst.target}"
+        )
+
+
+def verdict_lines(verdict: NetworkVerdict) -> list[str]:
+    """Return what was not seen, and last the verdict."""
+    lines = [
+        f"no routes in {network}, so only its NICs can be named: {why}"
+        for network, why in verdict.untraced.items()
+    ]
+    lines += [f"left out: {name}: {why}" for name, why in list(verdict.silent.items())[:_SHOWN]]
+    if verdict.unknown:
+        lines.append(f"unknown: {len(verdict.unknown)} links with too few probes: {_listed(verdict.unknown)}")
+    for doubt in verdict.doubts:
+        lines.append(f"unsure: {doubt.evidence}")
+        lines += [f"  candidates: {_listed(doubt.candidates)}"] * bool(doubt.candidates)
+    lines += [f"faulty link {_named(fault.link)}: {fault.evidence}" for fault in verdict.faults]
+    if verdict.state == "clear":
+        lines.append(
+            f"the network is clear: {verdict.seen} of {verdict.seen + len(verdict.unknown)} links seen in "
+            f"{verdict.seconds:.0f} s, {verdict.least_probes:,} probes or more each; "
+            f"loss under {100 * verdict.loss_bound:.2g} %"
+        )
+    return [printable(truncate(line, 400)) for line in lines]
+
+
+def _named(link: FabricLink) -> str:
+    return f"{link} (port {link.port})" if link.port and link.port != link.target else str(link)
+
+
+def _listed(links: list[FabricLink]) -> str:
+    return ", ".join(map(_named, links[:_SHOWN])) + ", …" * (len(links) > _SHOWN)

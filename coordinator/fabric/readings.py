@@ -1,0 +1,144 @@
+"""Joining the nodes' answers into one table of flows. A flow counts only if both of its ends have
+answered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import chain
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.coordinator.protocol.messages.probes import MAX_HOPS, ProbeReadAnswer
+
+Integers = NDArray[np.int64]
+Flags = NDArray[np.bool_]
+
+
+class ProbedNic(NamedTuple):
+    node: str
+    name: str
+    address: str
+    network: str
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.name}"
+
+
+class DelayLines(NamedTuple):
+    """For pairs of NICs, the lower envelope of the delays from one to the other, by their own clocks."""
+
+    source: Integers
+    target: Integers
+    time: Integers
+    """By the target's clock, in nanoseconds."""
+    delay: Integers
+    slope: NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class FlowReadings:
+    """Columns with a row for each flow."""
+
+    nics: list[ProbedNic]
+    addresses: list[str]
+    """Of the routers that have answered traces."""
+    ids: Integers
+    source: Integers
+    """A position in `nics`, as is `target`."""
+    target: Integers
+    routes: Integers
+    """For each TTL a position in `addresses`, or -1."""
+    hops: Integers
+    """How many routers the flow passes; -1 if nothing has arrived."""
+    moved: Flags
+    varying: Flags
+    sent: Integers
+    lost: Integers
+    lost_small: Integers
+    """Of the lost ones, those that are known not to be full-sized."""
+    timed: Integers
+    late: Integers
+    lines: DelayLines
+    seconds: float
+
+
+def join_readings(
+    earlier: Mapping[str, ProbeReadAnswer], answers: Mapping[str, ProbeReadAnswer]
+) -> FlowReadings:
+    """Return the flows between the nodes that have answered.
+
+    :param earlier: their answers to a question that ended before this one began. What was sent by then and
+        has not arrived is lost. That tells a dead link from a stopped sender, without clocks.
+    """
+    nics = [(node, nic) for node, answer in answers.items() for nic in answer["nics"]]
+    numbers = np.array([nic["number"] for _, nic in nics], np.int64)
+
+    def column(name: str, of: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
+        return np.fromiter(chain.from_iterable(of[node]["flows"][name] for node in answers), np.int64)
+
+    ids = column("id")
+    opposite = positions(ids, ids ^ 1)
+    kept = opposite >= 0
+
+    def own(name: str, of: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
+        return column(name, of)[kept]
+
+    def theirs(name: str) -> Integers:
+        return column(name)[opposite[kept]]
+
+    source, target, epoch = positions(numbers, own("nic")), positions(numbers, own("peer")), own("epoch")
+    sent_before = own("sent", earlier) * (own("epoch", earlier) == epoch)
+    highest = theirs("highest") * (theirs("their_epoch") == epoch)
+    steady = np.array([nic["steady"] for _, nic in nics], np.bool_)
+    missing = np.clip(sent_before - highest, 0, own("recent")) * steady[target]
+    addresses, routes = _routes(answers)
+    lost = theirs("lost")
+    return FlowReadings(
+        nics=[ProbedNic(node, nic["name"], nic["address"], nic["network"]) for node, nic in nics],
+        addresses=addresses,
+        ids=ids[kept],
+        source=source,
+        target=target,
+        routes=routes[kept],
+        hops=theirs("hops"),
+        moved=own("moved") > 0,
+        varying=own("varying") > 0,
+        sent=theirs("expected") + missing,
+        lost=lost + missing,
+        lost_small=lost - theirs("lost_full"),
+        timed=theirs("timed"),
+        late=theirs("late"),
+        lines=_lines(answers, numbers),
+        seconds=float(np.median([answer["seconds"] for answer in answers.values()] or [0])),
+    )
+
+
+def positions(keys: Integers, wanted: Integers) -> Integers:
+    """Return where each wanted value is among `keys`, or -1."""
+    if not len(keys):
+        return np.full(len(wanted), -1, np.int64)
+    order = keys.argsort()
+    found = order[np.minimum(keys.searchsorted(wanted, sorter=order), len(keys) - 1)]
+    return np.where(keys[found] == wanted, found, -1)
+
+
+def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers]:
+    known: dict[str, int] = {}
+    parts = [np.empty((0, MAX_HOPS), np.int64)]
+    for answer in answers.values():
+        numbers = np.array([*(known.setdefault(one, len(known)) for one in answer["addresses"]), -1])
+        rows = [route + [-1] * (MAX_HOPS - len(route)) for route in answer["routes"]]
+        parts.append(numbers[np.array(rows, np.int64).reshape(-1, MAX_HOPS)])
+    return list(known), np.concatenate(parts)
+
+
+def _lines(answers: Mapping[str, ProbeReadAnswer], numbers: Integers) -> DelayLines:
+    rows = [line for answer in answers.values() for line in answer["lines"]]
+    source, target, time, delay = np.array([line[:4] for line in rows], np.int64).reshape(-1, 4).T
+    source, target = positions(numbers, source), positions(numbers, target)
+    kept, slopes = source >= 0, np.array([line[4] for line in rows], np.float64)
+    return DelayLines(source[kept], target[kept], time[kept], delay[kept], slopes[kept])

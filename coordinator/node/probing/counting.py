@@ -1,0 +1,140 @@
+"""Counting the probes that arrive at one NIC: which were lost, and which were late. Pure.
+
+Nothing here needs the sender's clock to agree with ours. A probe is late if it took much longer than the
+fastest ones from the same NIC within two seconds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from cw_snapshot.coordinator.node.probing.prober import FULL_EVERY, TTL, Arrival
+from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
+
+COUNTS = ("expected", "lost", "lost_full", "timed", "late")
+_BLOCK_NANOSECONDS = 2_000_000_000
+_LEAST_SAMPLES = 8
+_LINE_BLOCKS = 5
+"""The line for clocks is fitted to so many blocks. Over longer times a clock's rate wanders."""
+
+Sample = tuple[int, int]
+"""When a probe arrived, and that time minus the sender's, in nanoseconds."""
+
+
+class EnvelopeLine(NamedTuple):
+    """The line below all samples that is highest in their middle. Its slope is the drift between
+    two clocks.
+    """
+
+    time: int
+    delay: int
+    slope: float
+
+    @classmethod
+    def below(cls, hull: Sequence[Sample]) -> EnvelopeLine:
+        middle = (hull[0][0] + hull[-1][0]) // 2
+        right = next((at for at, (time, _) in enumerate(hull) if time > middle), 0)
+        (t0, d0), (t1, d1) = hull[right - 1], hull[right]
+        slope = (d1 - d0) / (t1 - t0) if t1 != t0 else 0.0
+        return cls(middle, d0 + round(slope * (middle - t0)), slope)
+
+    def excess(self, time: int, delay: int) -> float:
+        return delay - self.delay - self.slope * (time - self.time)
+
+
+def lower_hull(samples: Iterable[Sample]) -> list[Sample]:
+    hull: list[Sample] = []
+    for time, delay in sorted(samples):
+        while len(hull) > 1:
+            (t0, d0), (t1, d1) = hull[-2:]
+            if (d1 - d0) * (time - t0) < (delay - d0) * (t1 - t0):
+                break
+            hull.pop()
+        hull.append((time, delay))
+    return hull
+
+
+@dataclass(slots=True)
+class IncomingFlow:
+    """What has arrived of one flow. The counts only grow."""
+
+    peer: int
+    epoch: int = 0
+    highest: int = 0
+    """0 while a gap before the next probe would not be the network's fault."""
+    received_at: int = 0
+    hops: int = -1
+    expected: int = 0
+    lost: int = 0
+    lost_full: int = 0
+    timed: int = 0
+    late: int = 0
+
+
+@dataclass(slots=True)
+class _PeerDelays:
+    epoch: int
+    block: list[tuple[int, int, IncomingFlow]] = field(default_factory=list)
+    hulls: deque[list[Sample]] = field(default_factory=lambda: deque(maxlen=_LINE_BLOCKS))
+
+    def add(self, time: int, delay: int, flow: IncomingFlow) -> None:
+        self.block.append((time, delay, flow))
+        if time - self.block[0][0] < _BLOCK_NANOSECONDS:
+            return
+        block, self.block = self.block, []
+        if len(block) >= _LEAST_SAMPLES and time - block[0][0] < 2 * _BLOCK_NANOSECONDS:
+            self.hulls.append(lower_hull(sample[:2] for sample in block))
+            line = EnvelopeLine.below(self.hulls[-1])
+            for time, delay, flow in block:
+                flow.timed += 1
+                flow.late += line.excess(time, delay) > LATE_NANOSECONDS
+        else:
+            self.hulls.clear()
+
+
+class NicCounter:
+    """Counts for one NIC. `peers` has, for each flow that it receives, the number of the NIC that
+    sends it.
+    """
+
+    def __init__(self, peers: Mapping[int, int]) -> None:
+        self.flows = {flow: IncomingFlow(peer) for flow, peer in peers.items()}
+        self._delays: dict[int, _PeerDelays] = {}
+
+    def count(self, arrival: Arrival) -> None:
+        flow = self.flows[arrival.flow]
+        if arrival.epoch != flow.epoch:
+            flow.epoch, flow.highest = arrival.epoch, 0
+        if arrival.number <= flow.highest:
+            return
+        if not flow.highest:
+            flow.highest, flow.received_at = arrival.number - 1, 0
+        if lost := arrival.number - 1 - flow.highest:
+            shift = arrival.flow // 2  # as in prober.c
+            flow.lost += lost
+            flow.lost_full += (arrival.number - 1 + shift) // FULL_EVERY - (
+                flow.highest + shift
+            ) // FULL_EVERY
+        elif flow.received_at and arrival.previous_sent:
+            delays = self._delays.get(flow.peer)
+            if delays is None or delays.epoch != arrival.epoch:  # the sender may have another clock now
+                delays = self._delays[flow.peer] = _PeerDelays(arrival.epoch)
+            delays.add(flow.received_at, flow.received_at - arrival.previous_sent, flow)
+        flow.expected += lost + 1
+        flow.highest, flow.received_at, flow.hops = arrival.number, arrival.received, TTL - arrival.ttl
+
+    def forget_numbers(self) -> None:
+        """Count no gap before each flow's next probe: our own socket has dropped some."""
+        for flow in self.flows.values():
+            flow.highest = 0
+
+    def lines(self) -> dict[int, EnvelopeLine]:
+        """Return the line of the last seconds for each sending NIC."""
+        return {
+            peer: EnvelopeLine.below(lower_hull(sample for hull in delays.hulls for sample in hull))
+            for peer, delays in self._delays.items()
+            if delays.hulls
+        }

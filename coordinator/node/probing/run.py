@@ -1,0 +1,205 @@
+"""One node's part in a run of probes: a thread that asks cw-prober, counts, traces, and keeps a short
+history.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from operator import attrgetter
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.coordinator.node.probing.counting import COUNTS, NicCounter
+from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport
+from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
+from cw_snapshot.coordinator.protocol.messages.probes import (
+    ALWAYS_ON,
+    HISTORY_SECONDS,
+    NicReadingJson,
+    ProbeReadAnswer,
+    ProbeReadQuestion,
+    ProbeStartQuestion,
+)
+from cw_snapshot.errors import CwError, ExitCode
+
+SILENT_PEER_SECONDS = 3600
+"""Nothing is sent to a node that has sent nothing for so long: its addresses may be somebody else's by now.
+"""
+_STEP, _TRACE_STEP = 1.0, 0.05
+_FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 1.0, 15.0, 60.0
+"""Seconds before a pass of traces. The first waits for the opposite flows, which tell how long routes are."""
+_STEADY_SECONDS = 2.0
+_PATIENCE = 1.5
+"""The seconds that a question waits for the prober, and for traces."""
+_counts_of = attrgetter(*COUNTS)
+
+
+class NotProbingError(CwError):
+    """The node does not probe: {why}.
+
+    Fix: if it should, run `cw-snapshot network probe` again.
+    """
+
+    code = "not-probing"
+    exit_code = ExitCode.ABORTED
+
+
+class NodeProbeRun:
+    """Probes from its creation on. Some thread must call `serve`.
+
+    :param receivers: a socket for each NIC of the plan.
+    """
+
+    def __init__(self, plan: ProbeStartQuestion, receivers: Sequence[socket.socket]) -> None:
+        self._plan, self._prober, now = plan, Prober(plan, receivers), time.monotonic()
+        self._flows = [flow for nic in plan["nics"] for flow in nic["flows"]]
+        self._counters = [NicCounter({f["id"] ^ 1: f["peer"] for f in nic["flows"]}) for nic in plan["nics"]]
+        self._receivers = {
+            flow["id"] ^ 1: (counter, flow["node"])
+            for nic, counter in zip(plan["nics"], self._counters, strict=True)
+            for flow in nic["flows"]
+        }
+        self._incoming = [flow for counter in self._counters for flow in counter.flows.values()]
+        self._tracers = [FlowTracer() for _ in self._flows]
+        self._sent, self._drops = [0] * len(self._flows), [0] * len(receivers)
+        self._disturbed_at = [now] * len(receivers)
+        self._heard_at = {flow["node"]: now for flow in self._flows}
+        self._first = now, self._totals()
+        self._history = deque([self._first], HISTORY_SECONDS + 1)
+        self._next_pass, self._reported_at, self._ended = now + _FIRST_PASS, now, False
+        self._changed, self._wake = threading.Condition(), threading.Event()
+
+    def serve(self) -> None:
+        """Run until `stop` is called or the prober ends. Only this waits for the prober, which may be
+        stopped.
+        """
+        with suppress(OSError):
+            while True:
+                quiet, traces = self._requests(time.monotonic())
+                if traces != quiet:
+                    self._ask(traces)
+                    time.sleep(_TRACE_STEP)
+                self._ask(quiet, answers=True)
+                if traces == quiet:
+                    self._wake.wait(_STEP)
+                    self._wake.clear()
+        self._prober.close()
+        with self._changed:
+            self._ended = True
+            self._changed.notify_all()
+
+    def stop(self) -> None:
+        self._prober.kill()
+        self._wake.set()
+
+    def read(self, question: ProbeReadQuestion) -> ProbeReadAnswer:
+        """Return the counts, with every probe that has arrived before this call.
+
+        :raises NotProbingError: the prober is stopped or has ended.
+        """
+        with self._changed:
+            self._retrace(set(question["retrace"]))
+            asked = time.monotonic()
+            self._wake.set()
+            self._changed.wait_for(lambda: self._ended or self._reported_at >= asked, _PATIENCE)
+            if self._reported_at < asked:
+                raise NotProbingError(why="its cw-prober does not answer")
+            since, before = self._first
+            if (seconds := question["seconds"]) is not None:
+                since, before = next(
+                    (one for one in self._history if one[0] >= asked - seconds), self._history[-1]
+                )
+            columns = {"id": [flow["id"] for flow in self._flows], "sent": self._sent}
+            columns["epoch"] = [self._prober.epoch] * len(self._flows)
+            plan = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
+            answer = ProbeReadAnswer(
+                plan=plan, seconds=asked - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
+            )
+            if question["details"]:
+                columns |= dict(zip(("recent", *COUNTS), (self._totals() - before).T.tolist(), strict=True))
+                self._add_details(answer, since)
+            return answer
+
+    def _retrace(self, ids: Collection[int]) -> None:
+        chosen = [at for at, flow in enumerate(self._flows) if flow["id"] in ids]
+        for at in chosen:
+            self._tracers[at].begin_pass(self._incoming[at].hops)
+        self._wake.set()
+        self._changed.wait_for(lambda: not any(self._tracers[at].untried for at in chosen), _PATIENCE)
+
+    def _requests(self, now: float) -> tuple[bytes, bytes]:
+        """Return the prober's next request without traces, and with them."""
+        with self._changed:
+            if now >= self._next_pass:
+                self._next_pass = now + (_PASS_ALWAYS_ON if self._plan["run"] == ALWAYS_ON else _PASS_IN_TEST)
+                for tracer, opposite in zip(self._tracers, self._incoming, strict=True):
+                    tracer.begin_pass(opposite.hops)
+            quiet = bytes(MUTE * (now - self._heard_at[f["node"]] > SILENT_PEER_SECONDS) for f in self._flows)
+            return quiet, bytes(
+                mute or one.next_ttl(now) for mute, one in zip(quiet, self._tracers, strict=True)
+            )
+
+    def _ask(self, request: bytes, *, answers: bool = False) -> None:
+        now = time.monotonic()
+        report = self._prober.ask(request)
+        with self._changed:
+            self._count(report, now)
+            for at, tracer in enumerate(self._tracers if answers else ()):
+                tracer.note(report.hops.get(at), now)
+            if now - self._history[-1][0] >= _STEP:
+                self._history.append((now, self._totals()))
+            self._reported_at = now
+            self._changed.notify_all()
+
+    def _count(self, report: ProberReport, now: float) -> None:
+        full = [at for at, drops in enumerate(report.drops) if drops != self._drops[at]]
+        self._sent, self._drops = report.sent, report.drops
+        for at in full:
+            self._counters[at].forget_numbers()
+            self._disturbed_at[at] = now
+        # What a full socket has kept is not counted either: its gaps may be anywhere.
+        skipped = {self._counters[at] for at in full}
+        for arrival in report.arrivals:
+            if receiver := self._receivers.get(arrival.flow):
+                counter, node = receiver
+                self._heard_at[node] = now
+                if counter not in skipped:
+                    counter.count(arrival)
+
+    def _totals(self) -> NDArray[np.uint32]:
+        """Return a row for each flow: its number sent, and the opposite flow's counts."""
+        rows = [(sent, *_counts_of(flow)) for sent, flow in zip(self._sent, self._incoming, strict=True)]
+        return np.array(rows, np.int64).astype(np.uint32)
+
+    def _add_details(self, answer: ProbeReadAnswer, since: float) -> None:
+        nics, tracers = self._plan["nics"], self._tracers
+        for nic, counter, disturbed in zip(nics, self._counters, self._disturbed_at, strict=True):
+            steady = self._reported_at - disturbed > _STEADY_SECONDS
+            number, name, address, network = nic["number"], nic["name"], nic["address"], nic["network"]
+            answer["nics"].append(
+                NicReadingJson(number=number, name=name, address=address, network=network, steady=steady)
+            )
+            answer["lines"] += [(peer, number, *line) for peer, line in counter.lines().items()]
+        answer["flows"] |= {
+            "nic": [nic["number"] for nic in nics for _ in nic["flows"]],
+            "peer": [flow["peer"] for flow in self._flows],
+            "moved": [int(one.moved_at is not None and one.moved_at >= since) for one in tracers],
+            "varying": [int(one.varying) for one in tracers],
+            "their_epoch": [flow.epoch for flow in self._incoming],
+            "highest": [flow.highest for flow in self._incoming],
+            "hops": [flow.hops for flow in self._incoming],
+        }
+        addresses: dict[str, int] = {}
+        for hops in (tracer.hops for tracer in tracers):
+            ttls = range(1, max(hops, default=0) + 1)
+            answer["routes"].append(
+                [addresses.setdefault(hops[n], len(addresses)) if n in hops else -1 for n in ttls]
+            )
+        answer["addresses"] = list(addresses)

@@ -1,0 +1,124 @@
+"""The questions of `network probe` and `network audit` (docs/internals/probes.md); topics.py
+explains topics.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import NicJson, NoAnswer, Topic
+
+
+class NicFactsJson(NicJson):
+    mtu: int
+    driver: str
+    """Its name and version; like the firmware, empty if the driver does not tell."""
+    firmware: str
+
+
+class NicFactsAnswer(TypedDict):
+    nics: list[NicFactsJson]
+
+
+class ProbeRunQuestion(TypedDict):
+    run: str
+    """The run's id. `ALWAYS_ON` replaces the run of that name, and outlasts the agent."""
+
+
+class ProbeOpenQuestion(ProbeRunQuestion):
+    nics: dict[str, str]
+    """The IP address to receive probes on, by NIC."""
+    seconds: float
+    """The run ends by itself after so long. One that is always on does only if it is never started."""
+
+
+class ProbeOpenAnswer(TypedDict):
+    ports: dict[str, int]
+    errors: dict[str, str]
+    """Why the other NICs have no port."""
+
+
+class FlowJson(TypedDict):
+    id: int
+    """Unique in the run. The flow `id ^ 1` goes the opposite way."""
+    peer: int
+    """The number of the NIC that receives it."""
+    node: str
+    address: str
+    port: int
+    mtu: int
+
+
+class ProbeNicJson(TypedDict):
+    number: int
+    """Unique in the run."""
+    name: str
+    address: str
+    """With its prefix length."""
+    network: str
+    """The NICs that probe each other have the same."""
+    flows: list[FlowJson]
+
+
+class ProbeStartQuestion(ProbeRunQuestion):
+    key: str
+    """16 random bytes, in hexadecimal."""
+    per_tick: int
+    """How many probes each NIC sends every 10 ms."""
+    dscp: int
+    nics: list[ProbeNicJson]
+
+
+class ProbeReadQuestion(ProbeRunQuestion):
+    seconds: float | None
+    """Count so far back, at most `HISTORY_SECONDS`; None for the whole run."""
+    retrace: list[int]
+    """The ids of flows to trace again first."""
+    details: bool
+    """False for the columns `id`, `epoch` and `sent` alone."""
+
+
+class NicReadingJson(TypedDict):
+    number: int
+    name: str
+    address: str
+    network: str
+    steady: bool
+    """Whether its socket has dropped nothing for some seconds, so that a silent flow is the network's fault.
+    """
+
+
+class ProbeReadAnswer(TypedDict):
+    plan: str
+    """Says which start this node belongs to: a hash of its key."""
+    seconds: float
+    """How far back the counts go."""
+    nics: list[NicReadingJson]
+    flows: dict[str, list[int]]
+    """Columns with a row for each flow that the node sends. Of that flow: `id`, `nic`, `peer`, `epoch` (new
+    when the prober starts), `sent` (since then), `recent` (sent within `seconds`), `moved` (its route has
+    changed within them) and `varying`. Of the opposite flow: `their_epoch`, `highest` (the last number that
+    has arrived), `hops` (-1 if none has), and within `seconds`: `expected`, `lost`, `lost_full`, `timed` and
+    `late`.
+    """
+    addresses: list[str]
+    routes: list[list[int]]
+    """For each flow and TTL, which of `addresses` has answered; -1 for none."""
+    lines: list[tuple[int, int, int, int, float]]
+    """The lower envelope of delays from a NIC to one of ours: their numbers, a time by our clock, the delay
+    then, both in nanoseconds, and its slope.
+    """
+
+
+ALWAYS_ON = "always"
+ALWAYS_ON_FILE = "probes.json"
+"""In an agent's state directory: its part of the run that is always on."""
+HISTORY_SECONDS = 300
+MAX_HOPS = 8
+LATE_NANOSECONDS = 200_000
+
+NIC_FACTS: Topic[NoAnswer, NicFactsAnswer] = Topic("probe-nics")
+PROBE_OPEN: Topic[ProbeOpenQuestion, ProbeOpenAnswer] = Topic("probe-open")
+PROBE_START: Topic[ProbeStartQuestion, NoAnswer] = Topic("probe-start")
+PROBE_READ: Topic[ProbeReadQuestion, ProbeReadAnswer] = Topic("probe-read")
+PROBE_STOP: Topic[ProbeRunQuestion, NoAnswer] = Topic("probe-stop")

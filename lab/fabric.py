@@ -1,0 +1,233 @@
+"""The routers of a leaf-spine lab: creating them, and cutting and degrading their links.
+
+    spine1   spine2        each a namespace, with a cable to every leaf
+      │  \\   /  │
+    leaf1    leaf2         routes over all spines by ECMP, on addresses and ports
+     │ │      │ │
+    n1 n2    n3 n4         each NIC has a cable of its own, through a bridge of its own
+
+Nodes keep the addresses of a flat lab, but reach each other only through their leaf. The bridge in a NIC's
+cable lets `lab cut`, `kill` and `isolate` work as ever.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.lab import cross_traffic, namespaces
+from cw_snapshot.lab.topology import LabNode, LabPort, LabTopology
+from cw_snapshot.snapshot.native import tool
+
+_FAULTS = "link-faults"
+"""A folder in the lab's, with a file for each direction of a link that is cut or degraded."""
+_ROUTER_SETTINGS = {
+    "ip_forward": 1,
+    # By addresses, protocol and ports, and not by the hash that the sender's socket has left on the packet.
+    "fib_multipath_hash_policy": 3,
+    "fib_multipath_hash_fields": 0x37,
+    "icmp_errors_use_inbound_ifaddr": 1,
+    "icmp_ratemask": 0,
+}
+_ANY_SOURCE = {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0}
+
+
+class NoSuchLinkError(CwError):
+    """Lab {lab} has no link between {one} and {other}.
+
+    Fix: {fix}
+    """
+
+    code = "no-such-link"
+    exit_code = ExitCode.NOT_FOUND
+
+
+@dataclass(frozen=True, slots=True)
+class LabLink:
+    """One direction of a cable, with the namespace and interface at which packets enter it, and leave it."""
+
+    source: str
+    target: str
+    entry: tuple[str, str]
+    exit: tuple[str, str]
+
+    @property
+    def reverse(self) -> LabLink:
+        return LabLink(self.target, self.source, self.exit, self.entry)
+
+
+def _address(plan: LabTopology, router: str, other: str) -> str:
+    """Return a router's address on its cable to another."""
+    leaf, spine = (int(name.removeprefix("leaf").removeprefix("spine")) for name in sorted((router, other)))
+    return f"10.{plan.block}.{(160 if router.startswith('leaf') else 192) + spine}.{leaf}"
+
+
+def _nics(plan: LabTopology) -> Iterator[tuple[LabNode, LabPort]]:
+    return ((node, port) for node in plan.members for port in node.nics)
+
+
+def addresses(plan: LabTopology) -> dict[str, list[str]]:
+    """Return each router's addresses, as a cluster file has them."""
+    found = {name: [_address(plan, name, other) for other in plan.neighbours(name)] for name in plan.routers}
+    for node, port in _nics(plan):
+        found[node.leaf].append(port.gateway)
+    return found
+
+
+def _set(namespace: str, settings: dict[str, int]) -> None:
+    script = "; ".join(f"echo {value} >/proc/sys/net/ipv4/{name}" for name, value in settings.items())
+    namespaces.run([*namespaces.command_prefix(namespace), "sh", "-ec", script])
+
+
+def create(plan: LabTopology) -> None:
+    """Cable and configure the routers. All namespaces and the nodes' NICs exist already."""
+    commands: dict[str, list[str]] = {name: ["link set lo up"] for name in plan.routers}
+    cables = []
+    for name in plan.routers:
+        _set(plan.namespace_of(name), _ANY_SOURCE | _ROUTER_SETTINGS)
+        for other in plan.neighbours(name):
+            if name < other:  # a leaf, and so first
+                commands[name].append(
+                    f"link add {other} type veth peer name {name} netns {plan.namespace_of(other)}"
+                )
+            cable = f"{_address(plan, name, other)} peer {_address(plan, other, name)}"
+            commands[name] += [f"address add {cable} dev {other}", f"link set {other} up"]
+    for node, port in _nics(plan):
+        far = f"{port.name}-l"
+        cables += [f"link add {far} type veth peer name {port.name} netns {plan.namespace_of(node.leaf)}"]
+        cables += [f"link set {far} master {port.bridge}", f"link set {far} up"]
+        commands[node.leaf] += [
+            f"address add {port.gateway} peer {port.ipv4.ip} dev {port.name}",
+            f"link set {port.name} up",
+        ]
+        for spine in plan.neighbours(node.leaf):
+            commands[spine].append(f"route add {port.ipv4.ip} via {_address(plan, node.leaf, spine)}")
+    namespaces.batch(cables, namespace=plan.switch)
+    for name, own in commands.items():
+        namespaces.batch(own, namespace=plan.namespace_of(name))
+    _route(plan, set())
+    for node in plan.members:
+        # Routers answer traces from addresses that a node reaches by another NIC.
+        _set(node.namespace, _ANY_SOURCE | {f"conf/{port.nic}/rp_filter": 0 for port in node.nics})
+        routes = [f"route replace default via {node.nics[0].gateway} dev {node.nics[0].nic} onlink"]
+        for port in node.nics:  # the halves of its subnet take precedence over the whole
+            routes += [
+                f"route add {half} via {port.gateway} dev {port.nic} onlink"
+                for half in port.ipv4.network.subnets()
+            ]
+        namespaces.batch(routes, namespace=node.namespace)
+
+
+def _route(plan: LabTopology, cut: set[frozenset[str]]) -> None:
+    """Give each leaf its routes over the spines that reach the other leaf, as a routing protocol would."""
+    for leaf in plan.routers[: plan.leaves]:
+        commands = []
+        for node, port in _nics(plan):
+            spines = [
+                one
+                for one in plan.neighbours(leaf)
+                if not {frozenset((one, leaf)), frozenset((one, node.leaf))} & cut
+            ]
+            hops = " ".join(f"nexthop via {_address(plan, spine, leaf)}" for spine in spines)
+            if node.leaf != leaf:
+                commands.append(
+                    f"route replace {port.ipv4.ip} {hops}"
+                    if hops
+                    else f"route replace blackhole {port.ipv4.ip}"
+                )
+        namespaces.batch(commands, namespace=plan.namespace_of(leaf))
+
+
+def find_link(plan: LabTopology, source: str, target: str) -> LabLink:
+    """Return the link between two ends. Each is a router, NODE:NIC, or a node for its first NIC."""
+    for one, other in product(plan.routers, repeat=2):
+        if (one, other) == (source, target) and other in plan.neighbours(one):
+            return LabLink(one, other, (plan.namespace_of(one), other), (plan.namespace_of(other), one))
+    for node, port in _nics(plan) if plan.leaves else ():
+        # On the bridge's two ports: a queue on the node itself would lie before its timestamps.
+        up = LabLink(
+            f"{node.name}:{port.nic}", node.leaf, (plan.switch, f"{port.name}-l"), (plan.switch, port.name)
+        )
+        if source in (node.name, up.source) and target == node.leaf:
+            return up
+        if target in (node.name, up.source) and source == node.leaf:
+            return up.reverse
+    fix = "name a leaf and a spine, or a node and its leaf; `cw-snapshot lab status` shows them."
+    flat = "create a lab with --leaves and --spines."
+    raise NoSuchLinkError(lab=plan.name, one=source, other=target, fix=fix if plan.leaves else flat)
+
+
+def faults(folder: Path) -> list[dict[str, Any]]:
+    """Return `source`, `target`, `cut`, `loss` and `queue_seconds` of each link that is not healthy."""
+    found = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{_FAULTS}/*.json"))]
+    return [{key: value for key, value in fault.items() if key != "pid"} for fault in found]
+
+
+def _mark(folder: Path, link: LabLink) -> Path:
+    return folder / _FAULTS / f"{link.source}>{link.target}.json"
+
+
+def degrade(
+    folder: Path, link: LabLink, loss: float = 0, queue_seconds: float = 0, *, cut: bool = False
+) -> None:
+    """Replace the faults of one direction of a link.
+
+    :param loss: the share of packets to drop.
+    :param queue_seconds: other traffic comes in bursts that fill a queue of this length.
+    :param cut: only note that; see `set_cut`.
+    """
+    (space, device), mark = link.entry, _mark(folder, link)
+    inside, pid = namespaces.command_prefix(space), 0
+    with suppress(FileNotFoundError, ProcessLookupError):
+        if (before := json.loads(mark.read_text())["pid"]) in namespaces.processes([space]):
+            os.kill(before, signal.SIGKILL)
+    with suppress(namespaces.IpFailedError):  # it has none
+        namespaces.run([*inside, "tc", "qdisc", "delete", "dev", device, "root"])
+    table = f"table netdev fault_{link.exit[1].replace('-', '_')}"
+    rule = "drop" if loss == 1 else f"numgen random mod 1000000 < {round(loss * 1e6)} drop"
+    hook = f'type filter hook ingress device "{link.exit[1]}" priority 0'
+    chain = f"{table} {{\nchain loss {{\n{hook}; {rule}\n}}\n}}\n"
+    script = f"add {table}\ndelete {table}\n" + chain * bool(loss)
+    namespaces.run([*namespaces.command_prefix(link.exit[0]), tool("nft"), "-f", "-"], script)
+    if queue_seconds:
+        namespaces.run([*inside, "tc", "qdisc", "add", "dev", device, "root", *cross_traffic.QDISC.split()])
+        command = [*inside, sys.executable, "-I", "-S", cross_traffic.__file__, device, str(queue_seconds)]
+        null = subprocess.DEVNULL
+        sender = subprocess.Popen(
+            command, stdin=null, stdout=subprocess.PIPE, stderr=null, cwd="/", start_new_session=True
+        )
+        assert sender.stdout
+        with sender.stdout:
+            sender.stdout.readline()
+        pid, sender.returncode = sender.pid, 0  # it keeps running; we never wait for it
+    mark.unlink(missing_ok=True)
+    if loss or queue_seconds or cut:
+        fault = {
+            "source": link.source,
+            "target": link.target,
+            "cut": cut,
+            "loss": loss,
+            "queue_seconds": queue_seconds,
+        }
+        mark.parent.mkdir(exist_ok=True)
+        mark.with_suffix(".new").write_text(json.dumps(fault | {"pid": pid}))
+        mark.with_suffix(".new").replace(mark)
+
+
+def set_cut(plan: LabTopology, folder: Path, link: LabLink, *, cut: bool) -> None:
+    """Make both directions of a link healthy, or cut one between routers. It then drops everything, and a
+    moment later leaves the routes.
+    """
+    for one in (link, link.reverse):
+        degrade(folder, one, loss=cut, cut=cut)
+    _route(plan, {frozenset((fault["source"], fault["target"])) for fault in faults(folder) if fault["cut"]})
