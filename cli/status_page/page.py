@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from cw_snapshot.cli.base.tables import size_text, truncate
 from cw_snapshot.cli.status_page import cluster_sections
+from cw_snapshot.cli.status_page.fabric_picture import network_section
 from cw_snapshot.cli.status_page.markup import CSP, SCRIPT, STYLE, Html, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
 from cw_snapshot.coordinator.inspect.overview import StatusOverview
@@ -20,6 +21,7 @@ _TITLES = {
 }
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
+_HEADLINE_LINK = 80
 _PROBLEMS = 3
 """How many problems the status page lists directly; the reader must click to see the rest."""
 
@@ -51,15 +53,19 @@ def render(found: StatusOverview) -> bytes:
         "committed and not marked as bad; only a drill proves that it restores. Losses leave out the time to "
         "queue and restore.",
     )
+    network = [network_section(found.network)] if found.network else []
+    clear = bool(found.network and found.network.state == "clear")
     main = tag(
         "main",
         *cluster_sections.outages(found),
         *cluster_sections.cluster(found),
+        *([] if clear else network),
         *_problems(found),
         *cluster_sections.recoveries(found),
         _totals(found),
         *_jobs(found),
         *_series(found),
+        *(network if clear else []),
     )
     page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
     return f"<!doctype html>\n{page}\n".encode()
@@ -86,6 +92,10 @@ def _headline(found: StatusOverview) -> tuple[RiskLevel, str]:
         return RiskLevel.RISK, "The cluster's store is away"
     if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
+    if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
+        if len(links := {fault.link for fault in faults}) > 1:
+            return RiskLevel.WATCH, f"{len(links)} links are faulty"
+        return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
     if found.unread and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, "Some facts are missing"
     worst = min(levels, default=RiskLevel.OVER)

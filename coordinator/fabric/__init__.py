@@ -3,5 +3,5 @@
 
 `run.py` asks the agents. The rest is pure: `plan.py` pairs NICs, `readings.py` joins the nodes' counts,
 `links.py` turns routes into links, `locate.py` scores those, and `verdict.py` says what follows. `clocks.py`
-only adds delays to show.
+only adds delays to show. `monitor.py` reads the run that is always on, for those who show or obey it.
 """

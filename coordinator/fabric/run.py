@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.fabric.verdict import FabricJudge, NetworkVerdict, 
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
+    ALWAYS_ON_KEY,
     HISTORY_SECONDS,
     ProbeOpenQuestion,
     ProbeReadAnswer,
@@ -43,7 +44,6 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
-ALWAYS_ON_KEY = "network/probes.json"
 _SCHEMA = "cw-snapshot/probes/1"
 _PER_TICK_IN_TEST, _PER_TICK_ALWAYS_ON = 4, 1
 """Probes of each NIC in 10 ms. With one, a test of a small cluster would need half a minute to see 1 % loss.

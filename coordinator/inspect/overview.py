@@ -12,10 +12,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.cluster_store.interface import StoreHealth
 from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.fabric.monitor import is_always_on, read_verdict
 from cw_snapshot.coordinator.inspect import remote_status
 from cw_snapshot.coordinator.inspect.outages import JobSurvey, NodeOverview, OutageReport, assess_outage
 from cw_snapshot.coordinator.inspect.recoveries import fold_restores, recovery_text
@@ -51,6 +52,9 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.kinds import EntryKind
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
+
 
 @dataclass(frozen=True, slots=True)
 class StatusOverview:
@@ -76,6 +80,8 @@ class StatusOverview:
     """What endangers the cluster's jobs, each with its fix."""
     series: dict[str, list[TimelineEvent]] = field(default_factory=dict)
     """By name, the recent checkpoints or versions of weights, oldest first. They are no job's."""
+    network: NetworkVerdict | None = None
+    """None unless probes are always on."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -83,12 +89,13 @@ def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = Tru
     have no threads, and must not have used the store.
 
     :param limit: how long to wait for each of the last three.
-    :param snapshots: False leaves out the repository.
+    :param snapshots: False leaves out the repository and the network's probes.
     """
     reader = _OverviewReader(settings, limit).with_records()
     reader.ask_nodes()
     if snapshots:
         reader.ask_repository()
+        reader.ask_probes()  # last: its answer loads numpy, which starts threads
     return reader.assess()
 
 
@@ -118,6 +125,8 @@ class _OverviewReader:
         self._nodes: dict[str, NodeOverview] = {}
         self._warnings: list[str] = []
         self._series: dict[str, list[TimelineEvent]] = {}
+        self._probing = False
+        self._network: NetworkVerdict | None = None
 
     def with_records(self) -> _OverviewReader:
         """Return a reader that has read the records of jobs, operations and policies. A shared store is read
@@ -159,6 +168,8 @@ class _OverviewReader:
             with self._noting_errors(f"policy history of {name}"):
                 if source := documents if name in self._led else own:
                     self._policy_state(job, source)
+        with self._noting_errors("network probes"):
+            self._probing = self._store_usable and is_always_on(settings)
         with self._noting_errors("history of prunes"):
             self._pruning = read_stats(documents or own, REPOSITORY).message
         return self
@@ -215,6 +226,7 @@ class _OverviewReader:
                 name: [replace(entry, text=clean[entry.text]) for entry in entries]
                 for name, entries in sorted(self._series.items())
             },
+            self._network,
         )
 
     @contextmanager
@@ -355,6 +367,14 @@ class _OverviewReader:
             self._job(name).snapshots = snapshots
             for snapshot in snapshots:
                 snapshot.at = self._begun.get(snapshot.id, snapshot.at)
+
+    def ask_probes(self) -> None:
+        if self._probing:
+            found, why = remote_status.collect_with_timeout(
+                self._limit, lambda: iter([read_verdict(self._settings)])
+            )
+            self._network = found[0] if found else None
+            self._unread += [f"network probes: {why}"] * bool(why)
 
     def _redact(self, *others: str) -> dict[str, str]:
         """Hide secrets in the commands, labels and messages of all jobs, in place, and return what becomes

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
+from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -13,6 +16,7 @@ from cw_snapshot.coordinator.inspect.overview import StatusOverview
 from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from tests.browser import chromium
+from tests.fabric_verdicts import verdict
 
 HOSTILE = "\"'></title></svg></script><img src=x onerror=window.hit=1><script>window.hit=1</script>&lt;<!--"
 CONTRAST = """(() => {
@@ -56,8 +60,57 @@ def page(folder, text, jobs=4, age=0, down=7):
         TimelineEvent(text, "weights", now - 9, one, seen=9, text=text) for one in ("ok", "marked bad")
     ]
     cluster = outages, nodes, StoreHealth(not down, text, (text,)), [text], {text: entries}
-    path.write_bytes(render(StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster)))
+    network = verdict(["spine2 -> leaf1"], ["leaf2 -> spine1"], ["leaf1 -> spine1"], 2, 2, 2, prefix=text)
+    found = StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster, network)
+    path.write_bytes(render(found))
     return path.as_uri()
+
+
+def network_page(folder, network, **more):
+    path = folder / "page.html"
+    fields = {"jobs": [], "unread": ["a record is damaged"], "network": network} | more
+    path.write_bytes(render(StatusOverview("vm", "", time.time(), False, **fields)))
+    return path.as_uri()
+
+
+def test_the_picture_marks_the_faulty_direction_by_shape(browser, tmp_path):
+    found = verdict(["spine2 -> leaf1"], ["leaf3 -> spine4", "spine4 -> leaf4"], ["leaf2 -> spine1"])
+    browser.open(network_page(tmp_path, found))
+    assert browser.each("h1") == ["The link spine2 -> leaf1 is faulty"]
+    assert browser.each("#network p")[0].startswith("faulty link spine2 -> leaf1: 50 of")
+    assert browser.each("[role=img] .faulty title") == ["spine2 -> leaf1: faulty"]
+    assert len(browser.each("[role=img] path")) == 48
+    styles = browser.each("[role=img] path", "(s => s.strokeWidth + s.strokeDasharray)(getComputedStyle(e))")
+    assert len(set(styles)) == 4
+    boxes = dict(browser.each("[role=img] text", "[e.textContent, e.getBoundingClientRect().toJSON()]"))
+    assert len(boxes) == 16
+    assert boxes["spine2"]["y"] < boxes["leaf1"]["y"] < boxes["n1:eth0"]["y"]
+    tip = "(p => [p.x, p.y])(e.points[0].matrixTransform(e.getScreenCTM()))"
+    tail = "(p => [p.x, p.y])(new DOMPoint(-8, 0).matrixTransform(e.getScreenCTM()))"
+    [(ahead, behind)] = browser.each("[role=img] .faulty polygon", f"[{tip}, {tail}]")
+    leaf = boxes["leaf1"]["x"], boxes["leaf1"]["y"]
+    assert math.dist(ahead, leaf) < math.dist(behind, leaf)
+    browser.assert_quiet()
+
+
+def test_a_large_picture_names_the_ends_of_faults_and_no_names_overlap(browser, tmp_path):
+    found = verdict(["leaf7 -> spine3", "n64:eth0 -> leaf16"], spines=8, leaves=16, nodes=172)
+    browser.open(network_page(tmp_path, found))
+    assert browser.each("h1") == ["2 links are faulty"]
+    assert set(browser.each(".end text")) == {"leaf7", "spine3", "n64:eth0", "leaf16"}
+    boxes = sorted(browser.each("[role=img] rect", "(b => [b.y, b.x, b.x + b.width])(e.getBBox())"))
+    assert all(a[0] != b[0] or a[2] < b[1] for a, b in pairwise(boxes))
+    assert (tmp_path / "page.html").stat().st_size < 100_000
+
+
+def test_worse_news_than_a_faulty_link_makes_the_headline(browser, tmp_path):
+    risk = Risk(JobOverview("j", "running", time.time()), RiskLevel.RISK, ["no snapshot"], 500)
+    browser.open(network_page(tmp_path, verdict(["spine2 -> leaf1"]), jobs=[risk]))
+    assert browser.each("h1") == ["1 job at risk"]
+    browser.open(network_page(tmp_path, replace(verdict(), drawn=[]), unread=[]))
+    assert browser.each("h1") == ["No job runs here"]
+    assert browser.each("#network p")[0].startswith("the network is clear: 48 of 48")
+    assert not browser.each("#network svg")
 
 
 def test_what_users_typed_stays_text(browser, tmp_path):

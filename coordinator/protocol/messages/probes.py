@@ -111,6 +111,8 @@ class ProbeReadAnswer(TypedDict):
 
 
 ALWAYS_ON = "always"
+ALWAYS_ON_KEY = "network/probes.json"
+"""The document in the cluster's store that lists the nodes of that run."""
 ALWAYS_ON_FILE = "probes.json"
 """In an agent's state directory: its part of the run that is always on."""
 HISTORY_SECONDS = 300

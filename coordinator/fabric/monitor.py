@@ -1,0 +1,94 @@
+"""The verdict of the probes that are always on, for `links`, the status page and the policy runner.
+
+Quick to import: a cluster without probes pays one read of its store, and loads neither numpy nor gRPC for it.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
+
+WINDOW_SECONDS = 60.0
+"""How far the status page and the policy runner look back. The search for stragglers looks as far."""
+
+
+def is_always_on(settings: Settings) -> bool:
+    return settings.cluster is not None and open_store(settings).get(ALWAYS_ON_KEY) is not None
+
+
+def read_verdict(
+    settings: Settings, seconds: float = WINDOW_SECONDS, required: Collection[str] = ()
+) -> NetworkVerdict | None:
+    """As `run.always_on_verdict`."""
+    if not is_always_on(settings):
+        return None
+    from cw_snapshot.coordinator.fabric.run import always_on_verdict
+
+    return always_on_verdict(settings, seconds, required)
+
+
+@dataclass(frozen=True, slots=True)
+class FabricReading:
+    """One try to read the probes. With neither a verdict nor a problem, they are off."""
+
+    verdict: NetworkVerdict | None = None
+    problem: str = ""
+    at: float = 0.0
+    """When it ended, in seconds since 1970."""
+
+
+class FabricMonitor:
+    """Keeps the newest reading of the probes.
+
+    :param log: gets each new reason why they can't be read.
+    """
+
+    def __init__(
+        self, read: Callable[[], NetworkVerdict | None], log: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._read, self._log = read, log
+        self._reading = threading.Lock()
+        self._begun: float | None = None
+        """When the newest reading began, on the monotonic clock."""
+        self.newest = FabricReading()
+
+    def fresh(self, age: timedelta) -> FabricReading:
+        """Return a reading that began at most `age` before this call, and wait for one if need be. Callers
+        share it. Never raises.
+        """
+        oldest = time.monotonic() - age.total_seconds()
+        with self._reading:
+            if self._begun is None or self._begun < oldest:
+                self._begun, before = time.monotonic(), self.newest.problem
+                try:
+                    self.newest = FabricReading(self._read(), at=time.time())
+                except Exception as error:  # its callers have other work, which must go on
+                    why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+                    self.newest = FabricReading(
+                        None, f"the network's probes can't be read: {why}", time.time()
+                    )
+                    if self.newest.problem != before:
+                        self._log(self.newest.problem)
+            return self.newest
+
+    def follow(self, interval: timedelta) -> None:
+        """From now on, renew `newest` in a thread, which rests for `interval` between readings."""
+
+        def renew() -> None:
+            while True:
+                self.fresh(interval)
+                time.sleep(interval.total_seconds())
+
+        threading.Thread(target=renew, name="fabric", daemon=True).start()
