@@ -144,14 +144,16 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     ]
     lines += [f"left out: {name}: {why}" for name, why in list(verdict.silent.items())[:_SHOWN]]
     if verdict.unknown:
-        lines.append(f"unknown: {len(verdict.unknown)} links with too few probes: {_listed(verdict.unknown)}")
+        lines.append(
+            f"unknown: {verdict.unknown_count} links with too few probes: {_listed(verdict.unknown)}"
+        )
     for doubt in verdict.doubts:
         lines.append(f"unsure: {doubt.evidence}")
         lines += [f"  candidates: {_listed(doubt.candidates)}"] * bool(doubt.candidates)
     lines += [f"faulty link {_named(fault.link)}: {fault.evidence}" for fault in verdict.faults]
     if verdict.state == "clear":
         lines.append(
-            f"the network is clear: {verdict.seen} of {verdict.seen + len(verdict.unknown)} links seen in "
+            f"the network is clear: {verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in "
             f"{verdict.seconds:.0f} s, {verdict.least_probes:,} probes or more each; "
             f"loss under {100 * verdict.loss_bound:.2g} %"
         )

@@ -195,8 +195,9 @@ def degrade(
         namespaces.run([*inside, "tc", "qdisc", "delete", "dev", device, "root"])
     table = f"table netdev fault_{link.exit[1].replace('-', '_')}"
     rule = "drop" if loss == 1 else f"numgen random mod 1000000 < {round(loss * 1e6)} drop"
+    # ARP passes, or the opposite direction would fail too.
     hook = f'type filter hook ingress device "{link.exit[1]}" priority 0'
-    chain = f"{table} {{\nchain loss {{\n{hook}; {rule}\n}}\n}}\n"
+    chain = f"{table} {{\nchain loss {{\n{hook}; meta protocol ip {rule}\n}}\n}}\n"
     script = f"add {table}\ndelete {table}\n" + chain * bool(loss)
     namespaces.run([*namespaces.command_prefix(link.exit[0]), tool("nft"), "-f", "-"], script)
     if queue_seconds:

@@ -47,6 +47,8 @@ class LinkTable:
     """The address at which a link enters its switch, as a position in the readings' addresses, or -1."""
     paths: Integers
     """For each flow its links, padded with -1. A flow whose route is in doubt has none."""
+    unused: list[str]
+    """The addresses of the cluster file's switches that no flow enters by."""
     untraced: Mapping[str, str]
     """For each network without routes, why."""
 
@@ -60,7 +62,7 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     prefix = np.cumprod(flows.routes >= 0, axis=1).sum(axis=1)
     whole = (flows.hops >= 0) & (prefix >= flows.hops)
     untraced, hidden = _untraced(flows, whole)
-    usable = hidden | (~flows.moved & (whole | (flows.hops < 0)))
+    usable = hidden | (~flows.moved & ~flows.varying & (whole | (flows.hops < 0)))
     length = np.where(whole, flows.hops, prefix) * (usable & ~hidden)
     routes = np.where(np.arange(MAX_HOPS) < length[:, None], flows.routes, -1)
     built = _Builder(flows, switches, routes, length)
@@ -69,8 +71,10 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     built.add_groups(hidden, zones)
     paths = np.where(usable[:, None], np.column_stack(built.columns), -1)
     ends, kinds, ports = (np.concatenate(parts) for parts in zip(*built.links, strict=True))
+    crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
+    unused, paths = [one for one in switches if one not in crossed], paths[:, (paths >= 0).any(axis=0)]
     return LinkTable(
-        built.names, built.tiers(), ends, kinds, ports, paths[:, (paths >= 0).any(axis=0)], untraced
+        built.names, built.tiers(), ends, kinds, ports, np.ascontiguousarray(paths), unused, untraced
     )
 
 

@@ -19,6 +19,8 @@ _ENOUGH = 20.0
 """The log-likelihood ratio that names a link. Chance gives it to one of a billion healthy ones."""
 _MARGIN = 5.0
 """By how much it must exceed what any other link gets from the same flows."""
+_WORST = 3
+"""So many links are left out of the usual rate, so that a second fault does not hide the first."""
 _Floats = NDArray[np.float64]
 
 
@@ -31,6 +33,22 @@ class Suspect(NamedTuple):
     """Those that cross it, and no earlier suspect."""
     probes: int
     bad: int
+
+
+class _Remainder(NamedTuple):
+    """The flows that are not set aside, and each link's probes and bad probes among them."""
+
+    flows: Flags
+    tried: _Floats
+    failed: _Floats
+
+    def scores(self, usual: float) -> _Floats:
+        """Return how much likelier each link's count is at a rate of its own than at the usual one."""
+        scores, some = np.zeros(len(self.tried)), self.failed > usual * self.tried
+        tried, failed = self.tried[some], self.failed[some]
+        own = np.minimum(failed / tried, 1 - 1e-9)
+        scores[some] = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
+        return scores
 
 
 def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
@@ -48,34 +66,33 @@ def find_suspects(
 
     :param floor: the share of bad probes that even a healthy link may have.
     """
-    tried, failed = link_totals(paths, probes, links), link_totals(paths, bad, links)
-    if not failed.any():
-        return
-    # A fabric that is bad all over has no link to name, but is not clear either.
-    usual = min(0.5, max(floor, 2 * float(np.median(failed[tried > 0] / tried[tried > 0]))))
-    doubtful, left = max(8.0, math.log(links) + 3), np.ones(len(paths), np.bool_)
+    everything = (link_totals(paths, probes, links), link_totals(paths, bad, links))
+    left, doubtful = _Remainder(np.ones(len(paths), np.bool_), *everything), max(8.0, math.log(links + 1) + 3)
+
+    def without(rest: _Remainder, link: int) -> _Remainder:
+        gone = np.flatnonzero(paths.ravel() == link) // paths.shape[1]
+        gone, flows = gone[rest.flows[gone]], rest.flows.copy()
+        flows[gone] = False
+        tried, failed = (link_totals(paths[gone], values[gone], links) for values in (probes, bad))
+        return _Remainder(flows, rest.tried - tried, rest.failed - failed)
+
     for found in count():
-        strong = found < MAX_SUSPECTS and _scores(tried, failed, usual).max() >= _ENOUGH
-        rate = usual if strong else floor
-        before = _scores(tried, failed, rate)
-        if before[best := int(before.argmax())] < doubtful:
+        if left.scores(floor).max(initial=0) < doubtful:
             return
-        flows = left & (paths == best).any(axis=1)
-        left &= ~flows
-        tried = tried - link_totals(paths[flows], probes[flows], links)
-        failed = failed - link_totals(paths[flows], bad[flows], links)
-        explained = before - _scores(tried, failed, rate)
+        # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
+        rest = left
+        for _ in range(_WORST):
+            if (scores := rest.scores(floor)).max() >= doubtful:
+                rest = without(rest, int(scores.argmax()))
+        usual = min(0.5, max(floor, 2 * rest.failed.sum() / max(rest.tried.sum(), 1)))
+        strong = found < MAX_SUSPECTS and bool(left.scores(usual).max() >= _ENOUGH)
+        before = left.scores(rate := usual if strong else floor)
+        rest = without(left, best := int(before.argmax()))
+        explained, flows = before - rest.scores(rate), left.flows & ~rest.flows
         rivals = np.flatnonzero(explained > before[best] - _MARGIN)
-        ranked = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
+        ranked, left = rivals[np.argsort(-explained[rivals], kind="stable")].tolist(), rest
         yield Suspect(
             ranked, strong and len(ranked) == 1, flows, int(probes[flows].sum()), int(bad[flows].sum())
         )
         if not strong:
             return
-
-
-def _scores(tried: _Floats, failed: _Floats, usual: float) -> _Floats:
-    """Return how much likelier each link's count is at a rate of its own than at the usual one."""
-    own = np.clip(failed / np.maximum(tried, 1), usual, 1 - 1e-9)
-    scores: _Floats = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
-    return scores

@@ -55,6 +55,7 @@ class FlowReadings:
     hops: Integers
     """How many routers the flow passes; -1 if nothing has arrived."""
     moved: Flags
+    """Whether its route has changed while it was read."""
     varying: Flags
     sent: Integers
     lost: Integers
@@ -105,7 +106,7 @@ def join_readings(
         target=target,
         routes=routes[kept],
         hops=theirs("hops"),
-        moved=own("moved") > 0,
+        moved=own("revision") != own("revision", earlier),
         varying=own("varying") > 0,
         sent=theirs("expected") + missing,
         lost=lost + missing,
@@ -115,6 +116,18 @@ def join_readings(
         lines=_lines(answers, numbers),
         seconds=float(np.median([answer["seconds"] for answer in answers.values()] or [0])),
     )
+
+
+def opposite_ages(answers: Mapping[str, ProbeReadAnswer]) -> dict[str, list[int]]:
+    """Return what each node is to be asked with as `ages`."""
+    ages = {
+        one: age
+        for answer in answers.values()
+        for one, age in zip(answer["flows"]["id"], answer["flows"]["age"], strict=True)
+    }
+    return {
+        node: [ages.get(one ^ 1, -1) for one in answer["flows"]["id"]] for node, answer in answers.items()
+    }
 
 
 def positions(keys: Integers, wanted: Integers) -> Integers:

@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.diagnostics.link_test import missing_nics
 from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
 from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
-from cw_snapshot.coordinator.fabric.readings import join_readings
+from cw_snapshot.coordinator.fabric.readings import join_readings, opposite_ages
 from cw_snapshot.coordinator.fabric.verdict import FabricJudge, NetworkVerdict, OneWayDelay, Symptom
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
@@ -48,10 +48,10 @@ _SCHEMA = "cw-snapshot/probes/1"
 _PER_TICK_IN_TEST, _PER_TICK_ALWAYS_ON = 4, 1
 """Probes of each NIC in 10 ms. With one, a test of a small cluster would need half a minute to see 1 % loss.
 """
-_IN_FLIGHT_SECONDS = 0.2
+_IN_FLIGHT_SECONDS, _READINGS = 0.2, 3
 _GRACE_SECONDS = 60
 """How long after its time a test's run may go on, while it is set up and read."""
-_READ_TIMEOUT, _PER_NODE = timedelta(seconds=4), timedelta(milliseconds=5)
+_READ_TIMEOUT, _PER_NODE = timedelta(seconds=5), timedelta(milliseconds=5)
 _DNS_SECONDS = 0.5
 
 
@@ -125,25 +125,25 @@ class ProbeRun:
         :param required: the nodes without which the network is not clear.
         """
         silent = dict(self.left_out)
-        earlier = self._read(
-            [node for node in self.clients if node not in silent], silent, seconds, details=False
-        )
-        retrace: set[int] = set()
-        while True:
+        first = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
+        earlier = self._read({node: first for node in self.clients if node not in silent}, silent)
+        retrace, traced = set[int](), set[int]()
+        for _ in range(_READINGS):
             time.sleep(_IN_FLIGHT_SECONDS)
-            wanted = {
-                node: [*retrace.intersection(answer["flows"]["id"])] for node, answer in earlier.items()
+            questions = {
+                node: first | {"ages": ages, "retrace": [*retrace.intersection(earlier[node]["flows"]["id"])]}
+                for node, ages in opposite_ages(earlier).items()
             }
-            answers = self._read(list(earlier), silent, seconds, wanted)
+            answers = self._read(questions, silent)
             flows = join_readings(earlier, answers)
             table, pairs = find_links(flows, self.file.switches, self.file.zones), pair_lines(flows)
             judge = FabricJudge(
                 flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
             )
             found = judge.verdict(symptoms)
-            if retrace or not (retrace := set(found.suspect_flows)):
+            if not (retrace := set(found.suspect_flows) - traced):
                 break
-            earlier = answers
+            earlier, traced = answers, traced | retrace
         estimate, names = one_way_delays(flows, pairs), table.names
         rows = zip(
             pairs.lines.source,
@@ -166,20 +166,8 @@ class ProbeRun:
         return {node: answer for node, answer in answers.items() if isinstance(answer, CwError)}
 
     def _read(
-        self,
-        nodes: Sequence[str],
-        silent: dict[str, str],
-        seconds: float | None,
-        retrace: Mapping[str, list[int]] | None = None,
-        *,
-        details: bool = True,
+        self, questions: Mapping[str, ProbeReadQuestion], silent: dict[str, str]
     ) -> dict[str, ProbeReadAnswer]:
-        questions = {
-            node: ProbeReadQuestion(
-                run=self.id, seconds=seconds, retrace=retrace[node] if retrace else [], details=details
-            )
-            for node in nodes
-        }
         answers = _answered(self._ask(probes.PROBE_READ, questions, _READ_TIMEOUT), silent)
         # A node that was away when the run was replaced has flows of the same ids.
         plans = Counter(answer["plan"] for answer in answers.values())

@@ -21,7 +21,7 @@ from cw_snapshot.errors import ExitCode
 
 LEAST_PROBES = 300
 """A link with fewer is unknown: even if none is lost, it may lose 1 %."""
-MAX_CANDIDATES, MAX_DRAWN = 8, 600
+MAX_CANDIDATES, MAX_DRAWN, MAX_UNKNOWN = 8, 600, 1000
 _USUAL_LOSS, _USUAL_LATE = 1e-5, 0.02
 """What a healthy link may have. A host that is busy stamps some probes late."""
 _SLOW_SHARE = 0.75
@@ -93,7 +93,9 @@ class NetworkVerdict:
     loss_bound: float
     """At 95 % confidence, no link that was seen loses a larger share."""
     unknown: list[FabricLink]
-    """Links with fewer probes, and ports in the cluster file that no flow enters by."""
+    """Links with fewer probes, and ports in the cluster file that no flow enters by; at most
+    `MAX_UNKNOWN`.
+    """
     untraced: Mapping[str, str]
     """For each network without routes, why. Of it, only the links of NICs and groups are seen."""
     silent: Mapping[str, str]
@@ -101,7 +103,10 @@ class NetworkVerdict:
     drawn: list[DrawnLink]
     """The traced links for a picture: all, or beyond `MAX_DRAWN` those at the ends of suspects."""
     suspect_flows: list[int]
-    """The flows that speak against a link. They are traced again before that is reported."""
+    """The flows that cross a faulty link or a candidate. They are traced again before that is reported."""
+    unknown_count: int = 0
+    unseen_nodes: Collection[str] = ()
+    """Those with a link that is unknown."""
     delays: list[OneWayDelay] = field(default_factory=list)
 
     @property
@@ -117,8 +122,8 @@ class NetworkVerdict:
         own links.
         """
         doubted = (link for doubt in self.doubts for link in doubt.candidates)
-        suspects = [*(fault.link for fault in self.faults), *doubted, *self.unknown]
-        if node in self.silent or any(link.node == node for link in suspects):
+        suspects = [*(fault.link for fault in self.faults), *doubted]
+        if node in self.silent or node in self.unseen_nodes or any(link.node == node for link in suspects):
             return None
         return next((fault for fault in self.faults if fault.link.kind == "switches"), None)
 
@@ -131,6 +136,7 @@ class NetworkVerdict:
             "links_seen": self.seen,
             "least_probes": self.least_probes,
             "loss_bound": self.loss_bound,
+            "links_unknown": self.unknown_count,
             "unknown": list(map(asdict, self.unknown)),
             "untraced": dict(self.untraced),
             "silent": dict(self.silent),
@@ -165,27 +171,33 @@ class FabricJudge:
                 else:
                     doubts.append(FabricDoubt(evidence, links))
                 marks |= {one: marks.get(one) or suspect.certain for one in suspect.links[:MAX_CANDIDATES]}
-                suspect_flows += flows.ids[suspect.flows & (bad > 0)].tolist()
+                suspect_flows += flows.ids[suspect.flows].tolist()
         if "queue" in symptoms:
             doubts += self._standing_queues(marks)
         probes_of, lost = (link_totals(table.paths, values, count) for values in (flows.sent, flows.lost))
         seen = probes_of >= LEAST_PROBES
-        unknown = [
-            self._link(one) for one in np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)).tolist()
+        unseen = np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP))
+        of_nics = {
+            one: flows.nics[one % len(flows.nics)].node
+            for one in unseen[unseen < 2 * len(flows.nics)].tolist()
+        }
+        doubts += self._gaps(of_nics, any_seen=bool(seen.any()), queues="queue" in symptoms)
+        unknown = [self._link(one) for one in unseen[:MAX_UNKNOWN].tolist()]
+        unknown += [
+            FabricLink(UNSEEN, self.switches[one], "switches", one)
+            for one in table.unused[: MAX_UNKNOWN - len(unknown)]
         ]
-        doubts += self._gaps(unknown, any_seen=bool(seen.any()), queues="queue" in symptoms)
-        crossed = {flows.addresses[port] for port in np.unique(table.ports[table.ports >= 0]).tolist()}
-        unused = sorted(self.switches.keys() - crossed, key=lambda address: (self.switches[address], address))
+        bounds = (lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]
         return NetworkVerdict(
             faults=faults,
             doubts=doubts,
             seconds=flows.seconds,
             seen=int(seen.sum()),
             least_probes=int(probes_of[seen].min()) if seen.any() else 0,
-            loss_bound=float(((lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]).max())
-            if seen.any()
-            else 1.0,
-            unknown=unknown + [FabricLink(UNSEEN, self.switches[one], "switches", one) for one in unused],
+            loss_bound=min(1.0, float(bounds.max())) if seen.any() else 1.0,
+            unknown=unknown,
+            unknown_count=len(unseen) + len(table.unused),
+            unseen_nodes=set(of_nics.values()),
             untraced=table.untraced,
             silent=self.silent,
             drawn=list(self._drawn(marks, seen.tolist())),
@@ -239,15 +251,16 @@ class FabricJudge:
                     [self._link(one, self.look_up) for one in links],
                 )
 
-    def _gaps(self, unknown: list[FabricLink], *, any_seen: bool, queues: bool) -> Iterator[FabricDoubt]:
+    def _gaps(self, unseen: Mapping[int, str], *, any_seen: bool, queues: bool) -> Iterator[FabricDoubt]:
         """Yield what should have been seen, and was not."""
         required, flows = set(self.required), self.flows
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
             yield FabricDoubt(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
-        if (few := [link for link in unknown if link.node in required]) or not any_seen:
+        if (few := [link for link, node in unseen.items() if node in required]) or not any_seen:
             yield FabricDoubt(
-                f"too few probes have been counted: a link needs {LEAST_PROBES}", few[:MAX_CANDIDATES]
+                f"too few probes have been counted: a link needs {LEAST_PROBES}",
+                list(map(self._link, few[:MAX_CANDIDATES])),
             )
         elif queues:
             arrived = np.bincount(flows.source, flows.sent - flows.lost, len(flows.nics))

@@ -5,13 +5,15 @@ history.
 from __future__ import annotations
 
 import hashlib
+import math
 import socket
 import threading
 import time
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +35,8 @@ SILENT_PEER_SECONDS = 3600
 """Nothing is sent to a node that has sent nothing for so long: its addresses may be somebody else's by now.
 """
 _STEP, _TRACE_STEP = 1.0, 0.05
-_FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 1.0, 15.0, 60.0
+_EARLY_SECONDS, _EARLY_STEP = 30.0, 0.25
+_FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 0.2, 15.0, 60.0
 """Seconds before a pass of traces. The first waits for the opposite flows, which tell how long routes are."""
 _STEADY_SECONDS = 2.0
 _PATIENCE = 1.5
@@ -71,8 +74,12 @@ class NodeProbeRun:
         self._sent, self._drops = [0] * len(self._flows), [0] * len(receivers)
         self._disturbed_at = [now] * len(receivers)
         self._heard_at = {flow["node"]: now for flow in self._flows}
-        self._first = now, self._totals()
-        self._history = deque([self._first], HISTORY_SECONDS + 1)
+        self._begun = now
+        self._early = [(now, self._totals())]
+        """The totals of the first seconds, in which routes become known. A whole run is counted from one of
+        them.
+        """
+        self._history = deque(self._early, HISTORY_SECONDS + 1)
         self._next_pass, self._reported_at, self._ended = now + _FIRST_PASS, now, False
         self._changed, self._wake = threading.Condition(), threading.Event()
 
@@ -88,7 +95,7 @@ class NodeProbeRun:
                     time.sleep(_TRACE_STEP)
                 self._ask(quiet, answers=True)
                 if traces == quiet:
-                    self._wake.wait(_STEP)
+                    self._wake.wait(_EARLY_STEP if time.monotonic() - self._begun < _EARLY_SECONDS else _STEP)
                     self._wake.clear()
         self._prober.close()
         with self._changed:
@@ -111,27 +118,47 @@ class NodeProbeRun:
             self._changed.wait_for(lambda: self._ended or self._reported_at >= asked, _PATIENCE)
             if self._reported_at < asked:
                 raise NotProbingError(why="its cw-prober does not answer")
-            since, before = self._first
-            if (seconds := question["seconds"]) is not None:
-                since, before = next(
-                    (one for one in self._history if one[0] >= asked - seconds), self._history[-1]
-                )
-            columns = {"id": [flow["id"] for flow in self._flows], "sent": self._sent}
-            columns["epoch"] = [self._prober.epoch] * len(self._flows)
+            seconds, tracers = question["seconds"], self._tracers
+            since = self._begun if seconds is None else max(self._begun, asked - seconds)
+            ages = [
+                -1 if one.varying or not one.hops else max(0, int(1e3 * (asked - one.settled_at)))
+                for one in tracers
+            ]
+            columns = {"id": [flow["id"] for flow in self._flows], "epoch": [self._prober.epoch] * len(ages)}
+            columns |= {"sent": self._sent, "age": ages, "revision": [one.revision for one in tracers]}
             plan = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
             answer = ProbeReadAnswer(
                 plan=plan, seconds=asked - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
             )
-            if question["details"]:
-                columns |= dict(zip(("recent", *COUNTS), (self._totals() - before).T.tolist(), strict=True))
-                self._add_details(answer, since)
+            if (theirs := question["ages"]) is not None:
+                columns["recent"] = self._counted(ages, since, asked)[0]
+                columns |= dict(zip(COUNTS, self._counted(theirs, since, asked)[1:], strict=True))
+                self._add_details(answer)
             return answer
+
+    def _counted(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
+        """Return the columns of `_totals`, each flow from `since` on or for its age."""
+        totals = self._totals()
+        kept = sorted([*self._early, *self._history, (math.inf, totals)], key=itemgetter(0))
+        starts = [since if age < 0 else max(since, now - age / 1e3) for age in ages]
+        before = [
+            kept[bisect_left(kept, start, key=itemgetter(0))][1][row] for row, start in enumerate(starts)
+        ]
+        columns: list[list[int]] = (totals - np.array(before)).T.tolist()
+        return columns
 
     def _retrace(self, ids: Collection[int]) -> None:
         chosen = [at for at, flow in enumerate(self._flows) if flow["id"] in ids]
         for at in chosen:
             self._tracers[at].begin_pass(self._incoming[at].hops)
         self._wake.set()
+        if (
+            self._reported_at - self._begun < _PATIENCE
+        ):  # without its first traces, the fabric would seem to have no routes
+            self._changed.wait_for(
+                lambda: self._reported_at - self._begun > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP, _PATIENCE
+            )
+            chosen = list(range(len(self._flows)))
         self._changed.wait_for(lambda: not any(self._tracers[at].untried for at in chosen), _PATIENCE)
 
     def _requests(self, now: float) -> tuple[bytes, bytes]:
@@ -153,6 +180,8 @@ class NodeProbeRun:
             self._count(report, now)
             for at, tracer in enumerate(self._tracers if answers else ()):
                 tracer.note(report.hops.get(at), now)
+            if now - self._begun < _EARLY_SECONDS and now - self._early[-1][0] >= _EARLY_STEP:
+                self._early.append((now, self._totals()))
             if now - self._history[-1][0] >= _STEP:
                 self._history.append((now, self._totals()))
             self._reported_at = now
@@ -178,7 +207,7 @@ class NodeProbeRun:
         rows = [(sent, *_counts_of(flow)) for sent, flow in zip(self._sent, self._incoming, strict=True)]
         return np.array(rows, np.int64).astype(np.uint32)
 
-    def _add_details(self, answer: ProbeReadAnswer, since: float) -> None:
+    def _add_details(self, answer: ProbeReadAnswer) -> None:
         nics, tracers = self._plan["nics"], self._tracers
         for nic, counter, disturbed in zip(nics, self._counters, self._disturbed_at, strict=True):
             steady = self._reported_at - disturbed > _STEADY_SECONDS
@@ -190,7 +219,6 @@ class NodeProbeRun:
         answer["flows"] |= {
             "nic": [nic["number"] for nic in nics for _ in nic["flows"]],
             "peer": [flow["peer"] for flow in self._flows],
-            "moved": [int(one.moved_at is not None and one.moved_at >= since) for one in tracers],
             "varying": [int(one.varying) for one in tracers],
             "their_epoch": [flow.epoch for flow in self._incoming],
             "highest": [flow.highest for flow in self._incoming],

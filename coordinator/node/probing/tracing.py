@@ -6,11 +6,14 @@ growing intervals, and meanwhile keeps its last answer.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from cw_snapshot.coordinator.protocol.messages.probes import MAX_HOPS
 
 _FIRST_RETRY, _TRIES = 0.1, 8
+_COUNTED_LATER = 2.0
+"""The seconds for which the receiver may still count late probes of the route before."""
 _VARYING = 2
 """A flow whose route changes so often within one pass has no fixed route."""
 
@@ -29,8 +32,10 @@ class FlowTracer:
 
     hops: dict[int, str] = field(default_factory=dict)
     """The address that has answered, by TTL."""
-    moved_at: float | None = None
-    """When a hop last answered from another address."""
+    settled_at: float = -math.inf
+    """From when on the flow's counts belong to these hops."""
+    revision: int = 0
+    """Rises whenever a hop is new or different."""
     varying: bool = False
     _questions: dict[int, _Question] = field(default_factory=dict)
     _asked: int = 0
@@ -63,11 +68,15 @@ class FlowTracer:
             return
         if address is None:
             question.due, question.tries = now + _FIRST_RETRY * 2**question.tries, question.tries + 1
-        elif self.hops.setdefault(ttl, address) == address:
+        elif self.hops.get(ttl, address) == address:
             question.answers -= 1
+            if ttl not in self.hops:
+                self.hops[ttl], self.settled_at = address, max(self.settled_at, now)
+                self.revision += 1
         else:
             length = max(*self.hops, *self._questions)
-            self.hops, self.moved_at, self._changes = {ttl: address}, now, self._changes + 1
+            self.hops, self.settled_at = {ttl: address}, now + _COUNTED_LATER
+            self.revision, self._changes = self.revision + 1, self._changes + 1
             self.varying = self.varying or self._changes >= _VARYING
             self._ask_for(0 if self._changes >= _VARYING else length, 2)
             return

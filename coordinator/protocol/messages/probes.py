@@ -74,8 +74,10 @@ class ProbeReadQuestion(ProbeRunQuestion):
     """Count so far back, at most `HISTORY_SECONDS`; None for the whole run."""
     retrace: list[int]
     """The ids of flows to trace again first."""
-    details: bool
-    """False for the columns `id`, `epoch` and `sent` alone."""
+    ages: list[int] | None
+    """For each row of the answer, the `age` that the opposite flow's sender has told: count no further back.
+    None for a first question, whose answer has only the columns up to `revision`.
+    """
 
 
 class NicReadingJson(TypedDict):
@@ -95,11 +97,14 @@ class ProbeReadAnswer(TypedDict):
     """How far back the counts go."""
     nics: list[NicReadingJson]
     flows: dict[str, list[int]]
-    """Columns with a row for each flow that the node sends. Of that flow: `id`, `nic`, `peer`, `epoch` (new
-    when the prober starts), `sent` (since then), `recent` (sent within `seconds`), `moved` (its route has
-    changed within them) and `varying`. Of the opposite flow: `their_epoch`, `highest` (the last number that
-    has arrived), `hops` (-1 if none has), and within `seconds`: `expected`, `lost`, `lost_full`, `timed` and
-    `late`.
+    """Columns with a row for each flow that the node sends.
+
+    Of that flow: `id`; `epoch`, new when the prober starts; `sent` since then; `age`, the milliseconds for
+    which its route is known, or -1 if it has none; that route's `revision`; `nic`, `peer`, `varying`, and
+    `recent`, the number sent in the time counted.
+
+    Of the opposite flow: `their_epoch`; `highest`, the last number that has arrived; `hops`, or -1 if none
+    has; and in the time counted `expected`, `lost`, `lost_full`, `timed` and `late`.
     """
     addresses: list[str]
     routes: list[list[int]]
