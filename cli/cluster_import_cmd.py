@@ -27,7 +27,8 @@ MEANINGS = {
 @click.option("--plan", is_flag=True, help="Only show what would be done.")
 def import_command(context: CommandContext, plan: bool) -> int:
     """Move this machine's records of jobs on nodes into the cluster's store, with their open migrations, the
-    policies' state and budgets, and drained nodes. Run it on each machine that has started such jobs.
+    policies' state and budgets, drained nodes, and the list of nodes that always probe. Run it on each
+    machine that has started such jobs.
 
     Of two records of a job, the one that the nodes confirm wins. A running job that no record describes gets
     one from the nodes and its newest snapshot, which repairs a store that was restored from a backup.

@@ -6,7 +6,8 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -16,6 +17,7 @@ from cw_snapshot.cli.base.parameters import UsuallyRequired, parse_seconds
 from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
 from cw_snapshot.cli.network_cmd import link_test_options, print_plugin_path, run_network_test
+from cw_snapshot.cli.network_probe_cmd import verdict_lines
 from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler, unknown
 from cw_snapshot.coordinator.jobs.handle import LOCAL_NODE
 from cw_snapshot.coordinator.jobs.lookup import find_job
@@ -23,7 +25,13 @@ from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.errors import ExitCode, UsageError
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, FabricReading
+    from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
+
 _PERIOD = 1.0
+_PROBES_PERIOD = timedelta(seconds=5)
+"""How often --watch renews the probes' verdict, which asks all nodes that probe."""
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
 _RAIL_HEADS = (*_HEADS[:3], "RAIL", "STATE", "IN USE", "AWAY", *_HEADS[5:8], "SWITCHES", "LAST EVENT")
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
@@ -70,7 +78,8 @@ def links_command(
     """Show the network links of JOB, and the rank, node or link that it waits for.
 
     JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/network.md).
-    `network test` tests links without a job.
+    `network test` tests links without a job. After `network probe --always`, the output ends with the
+    network's faulty link, or says that it is clear.
     """
     if not (plugin or profiler or test or job is not None):
         raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
@@ -93,20 +102,29 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
     uses, silent = _query_links(context, job)
+    probes = _probes_of(context, job, last)
     if not watch:
         _print_notes(silent, uses)
         waited_for = _find_straggler(context, job, last, silent)
         found = [use.to_json() for use in uses]
         document = {"job": job, "links": found, "silent": silent, "waits_for": waited_for.to_json()}
-        context.answer("links", document, lambda: _print(uses, {}, waited_for))
+        reading = probes.fresh(timedelta())
+        if reading.problem and context.json:
+            note(reading.problem)
+        # The delays are those of the whole cluster.
+        network = reading.verdict and {k: v for k, v in reading.verdict.to_json().items() if k != "delays"}
+        context.answer(
+            "links", document | {"network": network}, lambda: _print(uses, {}, waited_for, reading)
+        )
         return
+    probes.follow(_PROBES_PERIOD)
     asked = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
         waited_for = _find_straggler(context, job, last, silent)
         click.clear()
         _print_notes(silent, uses)
-        _print(uses, rates, waited_for)
+        _print(uses, rates, waited_for, probes.newest)
         sys.stdout.flush()
         if nobody_reads():
             return
@@ -135,6 +153,19 @@ def _find_straggler(context: CommandContext, job: str, seconds: float, silent: l
     return find_job(job, context.job_environment()).straggler(seconds)
 
 
+def _probes_of(context: CommandContext, job: str, seconds: float) -> FabricMonitor:
+    """Return a reader of what the probes say about the network of a job on nodes."""
+    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, read_verdict
+
+    records = context.store()
+
+    def read() -> NetworkVerdict | None:
+        record = records.on_nodes(job)  # each time, since the job may migrate
+        return read_verdict(context.settings, seconds, record.nodes) if record else None
+
+    return FabricMonitor(read)
+
+
 def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
     for message in silent:
         note(message)
@@ -142,7 +173,12 @@ def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
         note("no process of this job uses the net plugin")
 
 
-def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], waited_for: Straggler) -> None:
+def _print(
+    uses: list[NicUse],
+    rates: Mapping[tuple[str, int, str], float],
+    waited_for: Straggler,
+    probes: FabricReading,
+) -> None:
     nics, rails = [], []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
@@ -163,7 +199,8 @@ def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], wait
         print_table(_HEADS, nics)
     if rails:
         print_table(_RAIL_HEADS, rails)
-    click.echo("\n".join(["", *_pathless_lines(uses), *_straggler_lines(waited_for)]))
+    network = verdict_lines(probes.verdict) if probes.verdict else filter(None, [printable(probes.problem)])
+    click.echo("\n".join(["", *_pathless_lines(uses), *_straggler_lines(waited_for), *network]))
 
 
 def _pathless_lines(uses: list[NicUse]) -> list[str]:

@@ -56,6 +56,7 @@ def run_command(
     import asyncio
 
     from cw_snapshot.cli.policy_page import PageServer
+    from cw_snapshot.coordinator.fabric.monitor import RUNNER_INTERVAL, FabricMonitor, read_verdict
     from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
@@ -78,7 +79,8 @@ def run_command(
     context.store()
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
-    shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note)
+    fabric = FabricMonitor(partial(read_verdict, settings), note)
+    shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
     election, takes = Election(settings, note), RecoverableTakes(settings.state_dir)
     healer, ends = Healer(settings, shared, election), AllocationEndTimes()
     numbers = PolicyMetrics(
@@ -87,6 +89,7 @@ def run_command(
         takes.newest,
         _expiries(settings) if metrics or metrics_file else dict,
         election,
+        fabric,
     )
     server: PageServer | None = None
 
@@ -116,6 +119,7 @@ def run_command(
         metrics=numbers.update,
         healer=healer,
         election=election,
+        background_cpu=fabric.cpu_seconds,
     )
 
     async def work() -> None:
@@ -129,6 +133,9 @@ def run_command(
             numbers.publish = server.publish
             for line in server.addresses():
                 note(line)
+        if settings.cluster and (metrics or metrics_file):
+            # Only the leader: in Kubernetes every node has a runner, and each reading asks all nodes.
+            fabric.follow(RUNNER_INTERVAL, lambda: election.leads)
         asyncio.run(work())
 
 

@@ -27,6 +27,7 @@ def status_page_command(
     It shows first which jobs are down, what they wait for and the command that helps; then nodes, spares and
     the cluster's store; then which jobs are at risk, what a failure now would cost, running operations, and
     each job's snapshots and failures; last, the newest checkpoint or version of weights under each name.
+    After `network probe --always`, it also draws the network, with its faulty link.
 
     The page and stderr name whatever could not be read; the exit status is still 0.
     `policy run --page` serves the same page.

@@ -96,6 +96,20 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} waits for one {{ $labels.kind }}"
           description: "`cw-snapshot links {{ $labels.job_id }}` shows the evidence."
+      - alert: FaultyLink
+        expr: cw_snapshot_network_fault_ratio > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "the link {{ $labels.source }} -> {{ $labels.target }} is faulty ({{ $labels.symptom }}, {{ $value | humanizePercentage }} of its probes)"
+          description: "The status page shows it with its evidence."
+      - alert: NetworkNotCleared
+        expr: cw_snapshot_network_verdict{verdict=~"unsure|unread"} > 0
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: "the network's probes neither clear it nor name a link ({{ $labels.verdict }})"
+          description: "The status page says why."
       - alert: CertificateExpires
         expr: cw_snapshot_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warn}

@@ -33,8 +33,10 @@ def verdict(faulty=(), candidates=(), unknown=(), spines=4, leaves=4, nodes=8, p
         least_probes=3000,
         loss_bound=0.001,
         unknown=[links[name] for name in unknown],
+        unknown_count=len(unknown),
         untraced={},
         silent={},
         drawn=drawn,
         suspect_flows=[],
+        nodes=frozenset(f"n{n + 1}" for n in range(nodes)),
     )

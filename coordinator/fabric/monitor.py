@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
 from cw_snapshot.coordinator.settings import Settings
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
 
 WINDOW_SECONDS = 60.0
-"""How far the status page and the policy runner look back. The search for stragglers looks as far."""
+"""How far the status page and the policy runner look back."""
+RUNNER_INTERVAL = timedelta(seconds=30)
+"""How often a policy runner reads the probes for its metrics."""
 
 
 def is_always_on(settings: Settings) -> bool:
@@ -46,7 +49,7 @@ class FabricReading:
     verdict: NetworkVerdict | None = None
     problem: str = ""
     at: float = 0.0
-    """When it ended, in seconds since 1970."""
+    """When the verdict was reached, in seconds since 1970."""
 
 
 class FabricMonitor:
@@ -62,6 +65,7 @@ class FabricMonitor:
         self._reading = threading.Lock()
         self._begun: float | None = None
         """When the newest reading began, on the monotonic clock."""
+        self._follower: threading.Thread | None = None
         self.newest = FabricReading()
 
     def fresh(self, age: timedelta) -> FabricReading:
@@ -71,24 +75,34 @@ class FabricMonitor:
         oldest = time.monotonic() - age.total_seconds()
         with self._reading:
             if self._begun is None or self._begun < oldest:
-                self._begun, before = time.monotonic(), self.newest.problem
-                try:
-                    self.newest = FabricReading(self._read(), at=time.time())
-                except Exception as error:  # its callers have other work, which must go on
-                    why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
-                    self.newest = FabricReading(
-                        None, f"the network's probes can't be read: {why}", time.time()
-                    )
-                    if self.newest.problem != before:
-                        self._log(self.newest.problem)
+                self._begun, before = time.monotonic(), self.newest
+                self.newest = self._try(were_on=bool(before.verdict or before.problem))
+                if self.newest.problem not in ("", before.problem):
+                    self._log(self.newest.problem)
             return self.newest
 
-    def follow(self, interval: timedelta) -> None:
-        """From now on, renew `newest` in a thread, which rests for `interval` between readings."""
+    def follow(self, interval: timedelta, wanted: Callable[[], bool] = lambda: True) -> None:
+        """From now on, renew `newest` in a thread: every `interval`, while that is `wanted`."""
 
         def renew() -> None:
             while True:
-                self.fresh(interval)
-                time.sleep(interval.total_seconds())
+                if wanted():
+                    self.fresh(interval)
+                time.sleep(interval.total_seconds() / 10)
 
-        threading.Thread(target=renew, name="fabric", daemon=True).start()
+        self._follower = threading.Thread(target=renew, name="fabric", daemon=True)
+        self._follower.start()
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that the thread of `follow` has used."""
+        thread = self._follower and self._follower.ident
+        return time.clock_gettime(time.pthread_getcpuclockid(thread)) if thread else 0.0
+
+    def _try(self, *, were_on: bool) -> FabricReading:
+        try:
+            return FabricReading(self._read(), at=time.time())
+        except Exception as error:  # its callers have other work, which must go on
+            if isinstance(error, ClusterStoreUnreachableError) and not were_on:
+                return FabricReading()  # the cluster may have no probes at all
+            why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+            return FabricReading(problem=f"the network's probes can't be read: {why}")

@@ -108,6 +108,8 @@ class NetworkVerdict:
     unseen_nodes: Collection[str] = ()
     """Those with a link that is unknown."""
     delays: list[OneWayDelay] = field(default_factory=list)
+    nodes: frozenset[str] = frozenset()
+    """Those whose probes were read."""
 
     @property
     def state(self) -> Literal["faulty", "unsure", "clear"]:
@@ -123,7 +125,8 @@ class NetworkVerdict:
         """
         doubted = (link for doubt in self.doubts for link in doubt.candidates)
         suspects = [*(fault.link for fault in self.faults), *doubted]
-        if node in self.silent or node in self.unseen_nodes or any(link.node == node for link in suspects):
+        left_out = node not in self.nodes or any(name.partition(":")[0] == node for name in self.silent)
+        if left_out or node in self.unseen_nodes or any(link.node == node for link in suspects):
             return None
         return next((fault for fault in self.faults if fault.link.kind == "switches"), None)
 
@@ -202,6 +205,7 @@ class FabricJudge:
             silent=self.silent,
             drawn=list(self._drawn(marks, seen.tolist())),
             suspect_flows=suspect_flows,
+            nodes=frozenset(nic.node for nic in flows.nics),
         )
 
     def _link(self, number: int, look_up: Callable[[str], str] = str) -> FabricLink:

@@ -15,6 +15,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, FabricReading
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
@@ -68,6 +69,7 @@ class PolicyMetrics:
         update.
     :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
     :param expiries: the first expiry of each kind of certificate, by kind and node.
+    :param fabric: its newest reading is exported, if this runner leads.
     """
 
     def __init__(
@@ -77,8 +79,9 @@ class PolicyMetrics:
         recoverable: Callable[[], dict[str, float]] = dict,
         expiries: Callable[[], dict[tuple[str, str], float]] = dict,
         election: Election | None = None,
+        fabric: FabricMonitor | None = None,
     ) -> None:
-        self._expiries = expiries
+        self._expiries, self._fabric = expiries, fabric
         self._supervisors, self._recoverable = supervisors, recoverable
         self._textfile, self._election = textfile, election
         self._registry = CollectorRegistry()
@@ -95,6 +98,8 @@ class PolicyMetrics:
         families += _expiry_families(self._expiries())
         if self._election and self._election.status.shared:
             families += _election_families(self._election)
+        if self._fabric and (self._election is None or self._election.leads):
+            families += _network_families(self._fabric.newest)
         self._families = families
         self.publish(families)
         if self._textfile is not None:
@@ -159,6 +164,31 @@ def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]
         for labels, end in expiries.items():
             family.add_metric(labels, end)
         yield family
+
+
+def _network_families(reading: FabricReading) -> Iterator[Metric]:
+    def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
+        return GaugeMetricFamily(f"cw_snapshot_network_{name}", text, labels=labels)
+
+    if (verdict := reading.verdict) is None and not reading.problem:
+        return
+    states = gauge("verdict", "1 for what the fabric probes say, and 0 for the others.", "verdict")
+    for state in ("clear", "unsure", "faulty", "unread"):
+        states.add_metric([state], state == (verdict.state if verdict else "unread"))
+    yield states
+    if verdict is None:
+        return
+    text = "The share of a faulty link's probes that are lost or late."
+    faults = gauge("fault_ratio", text, "source", "target", "port", "symptom")
+    shares = {(f.link.source, f.link.target, f.link.port or "", f.symptom): f.share for f in verdict.faults}
+    for labels, share in shares.items():
+        faults.add_metric(labels, share)
+    links = gauge("links", "Links that the probes have seen, and those with too few probes.", "state")
+    links.add_metric(["seen"], verdict.seen)
+    links.add_metric(["unknown"], verdict.unknown_count)
+    read = gauge("read_timestamp_seconds", "When the fabric probes were read.")
+    read.add_metric([], reading.at)
+    yield from (faults, links, read)
 
 
 def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:

@@ -122,6 +122,8 @@ class RunnerDeps:
     poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
     election: Election | None = None
+    background_cpu: Callable[[], float] = float
+    """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 
 
 @dataclass(slots=True)
@@ -262,11 +264,11 @@ class PolicyRunner:
         """Reload the policy file if it has changed, list the running jobs, and set the time of the
         next poll.
         """
-        begun = time.process_time()
+        begun = time.process_time() - self.deps.background_cpu()
         try:
             await self._poll_once()
         finally:
-            spent = (time.process_time() - begun) * _POLL_CPU_DIVISOR
+            spent = (time.process_time() - self.deps.background_cpu() - begun) * _POLL_CPU_DIVISOR
             if self.deps.healer and self.deps.healer.active:  # its CPU time was counted too
                 spent = min(spent, 3 * self.deps.poll_interval.total_seconds())
             self._next_poll = time.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)

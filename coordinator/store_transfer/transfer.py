@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.cluster_store.interface import ClusterStore, Cluste
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
+from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON, ALWAYS_ON_KEY
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.cluster_jobs.shared import REBUILT_MARKS
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -63,7 +64,7 @@ class TransferResult:
     """What was done, or would be done, about one job, policy state or node."""
 
     kind: str
-    """`job`, `schedule`, `healing` or `drain`."""
+    """`job`, `schedule`, `healing`, `drain` or `probes`."""
     name: str
     action: str
     """`copied`, `rebuilt` from the nodes and snapshots, `kept` as the target has it, or `failed`."""
@@ -126,6 +127,7 @@ class _Transfer:
         for node, state in (marked if self._importing else membership.states(marked)).items():
             if state.draining:
                 yield from _isolated("drain", node, partial(self._drain, membership, node, state.reason))
+        yield from _isolated("probes", ALWAYS_ON, self._probes)
 
     @cached_property
     def _running(self) -> dict[str, set[str]]:
@@ -250,6 +252,20 @@ class _Transfer:
         elif not self._plan_only:
             membership.marks.drain(node, reason)
         yield TransferResult("drain", node, action, reason)
+
+    def _probes(self) -> Iterator[TransferResult]:
+        """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
+        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
+        source, target = stores if self._importing else stores[::-1]
+        if (offered := source.get(ALWAYS_ON_KEY)) is None:
+            return
+        present = target.get(ALWAYS_ON_KEY)
+        kept = present is not None and (self._importing or present.document == offered.document)
+        if not (self._plan_only or kept):
+            target.put(ALWAYS_ON_KEY, offered.document, present.version if present else None)
+        if self._importing and not self._plan_only:
+            _set_aside(self._directory.path(ALWAYS_ON_KEY))
+        yield TransferResult("probes", ALWAYS_ON, KEPT if kept else COPIED)
 
     def _policy_state(self, job: str) -> Iterator[TransferResult]:
         for kind, folder in (("schedule", SCHEDULES), ("healing", HEALING)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
+from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from tests.cli.test_cluster_import_cmd import copy_state, steps
 from tests.release import RELEASES
@@ -23,6 +24,21 @@ def test_another_machine_gets_all_that_was_imported(run, state, etcd, monkeypatc
         golden = RELEASES[-1].folder / "state" / key
         assert json.loads((state / key).read_text()) == json.loads(golden.read_text())
     assert set(steps(run("cluster", "export", "--json")).values()) == {"kept"}
+
+
+def test_the_nodes_that_always_probe_go_there_and_back(run, state, etcd, monkeypatch):
+    monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(etcd.cluster_file))
+    run("status")
+    (file := state / ALWAYS_ON_KEY).parent.mkdir()
+    for nodes, result in ((["n1", "n2"], "copied"), (["n3", "n4"], "kept")):
+        file.write_text(json.dumps({"nodes": nodes}))
+        for plan in (["--plan"], []):
+            assert steps(run("cluster", "import", "--json", *plan)) == {("probes", "always"): result}
+            assert file.exists() == bool(plan)
+        assert etcd.store().get(ALWAYS_ON_KEY).document == {"nodes": ["n1", "n2"]}
+    for result in ("copied", "kept"):
+        assert steps(run("cluster", "export", "--json")) == {("probes", "always"): result}
+    assert json.loads(file.read_text()) == {"nodes": ["n1", "n2"]}
 
 
 def test_a_drained_node_goes_there_and_back(run, state, etcd, monkeypatch):

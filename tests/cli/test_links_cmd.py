@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from cw_snapshot.cli import links_cmd
+from cw_snapshot.cli.base.user_rules import OnlyForRootError, check
+from cw_snapshot.cli.main import main
+from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler
+from cw_snapshot.coordinator.fabric import monitor
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
+from cw_snapshot.coordinator.node.topics import FOR_USERS
+from cw_snapshot.coordinator.protocol.messages.probes import PROBE_READ
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.files.records import FileRecord
 from tests.cli.conftest import Run
+from tests.engine import eventually
+from tests.fabric_verdicts import verdict
 from tests.nccl_net_c.conftest import Pair
 
 
@@ -51,6 +63,64 @@ def test_watching_shows_rates(run: Run, pair: Pair, monkeypatch: pytest.MonkeyPa
     done = run("links", "job", "--watch")
     assert done.out.count("LAST EVENT") == 3
     assert "iB/s" in done.out
+
+
+@pytest.fixture
+def probes(run: Run, state: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Reads the probes for the job `train`, whose nodes n1 and n2 report no links."""
+    run("status")
+    ClusterJobStore(state).save(ClusterJob("train", 0, ["n1", "n2"], ["x"], "2026-01-02T03:04:05+00:00"))
+    handle = SimpleNamespace(link_counters=lambda: ({}, []), straggler=lambda _: Straggler("none"))
+    monkeypatch.setattr(links_cmd, "find_job", lambda *_: handle)
+    monkeypatch.setattr(monitor, "read_verdict", read := Mock(return_value=verdict(["spine2 -> leaf1"])))
+    return read
+
+
+def test_the_verdict_of_the_probes_comes_last(run: Run, probes: Mock) -> None:
+    assert (
+        run("links", "train", "--last", "9s").out.splitlines()[-1].startswith("faulty link spine2 -> leaf1")
+    )
+    assert probes.call_args.args[1:] == (9, ["n1", "n2"])
+    assert run("links", "train", "--json").json["network"]["faults"][0]["link"]["target"] == "leaf1"
+    probes.return_value = None
+    assert run("links", "train").out.splitlines()[-1] == "the job waits for: nobody"
+
+
+def test_probes_that_cant_be_read_fail_nothing(run: Run, probes: Mock) -> None:
+    probes.side_effect = KeyError("flows")
+    text, document = run("links", "train"), run("links", "train", "--json")
+    assert (text.code, document.code, document.json["network"]) == (0, 0, None)
+    assert "probes can't be read: KeyError" in text.out.splitlines()[-1]
+    assert "probes can't be read" in document.err
+
+
+def test_watching_does_not_wait_for_the_probes(
+    run: Run, probes: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shown, rounds = threading.Event(), iter(range(2))
+    probes.side_effect = lambda *_: shown.wait(60) and probes.return_value
+    made = monitor.FabricMonitor(probes)
+    monkeypatch.setattr(links_cmd, "_probes_of", lambda *_: made)
+    monkeypatch.setattr(links_cmd, "_PROBES_PERIOD", timedelta(days=1))
+
+    def pause(_: float) -> None:
+        if (number := next(rounds, None)) is None:
+            raise KeyboardInterrupt
+        if number:
+            shown.set()
+            eventually("they are read", lambda: made.newest.verdict)
+
+    monkeypatch.setattr(links_cmd, "time", SimpleNamespace(sleep=pause, monotonic=time.monotonic))
+    screens = run("links", "train", "--watch").out.split("LAST EVENT")[1:]
+    assert ["faulty link" in screen for screen in screens] == [False, False, True]
+
+
+def test_only_root_learns_of_the_clusters_network() -> None:
+    """The verdict names other users' nodes and the switches."""
+    for words in (["links", "alice.job"], ["network", "probe"], ["status-page"]):
+        with pytest.raises(OnlyForRootError):
+            check(main, words, ["alice"], nodes=True)
+    assert PROBE_READ not in FOR_USERS
 
 
 def test_where_the_plugin_is(run: Run) -> None:
@@ -94,9 +164,9 @@ def test_where_the_profiler_is(run: Run) -> None:
 
 def test_without_the_profiler_the_verdict_is_unknown(run: Run, pair: Pair) -> None:
     pair.carry(b"x" * 500_000)
-    verdict = run("links", "job", "--json").json["waits_for"]
-    assert (verdict["kind"], verdict["node"]) == ("unknown", None)
-    assert "NCCL_PROFILER_PLUGIN" in verdict["evidence"][0]
+    found = run("links", "job", "--json").json["waits_for"]
+    assert (found["kind"], found["node"]) == ("unknown", None)
+    assert "NCCL_PROFILER_PLUGIN" in found["evidence"][0]
 
 
 @pytest.mark.parametrize(

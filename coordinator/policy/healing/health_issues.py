@@ -59,6 +59,7 @@ reset nor a reboot.
 _PERSISTENT_SECONDS = 30.0
 """After how many seconds a NIC without carrier, or a hanging GPU driver, makes a node unhealthy."""
 _MIN_SLOW_REPORTS = 3
+_NIC_ERRORS = "errors within"
 _BOM = "\ufeff"
 
 
@@ -113,6 +114,13 @@ class HealthIssue:
     late to migrate the job.
     """
 
+    @property
+    def counts_bad_frames(self) -> bool:
+        """Whether it is a NIC's count of errors. A switch that forwards a frame before its end has arrived
+        (cut-through) passes damaged ones on, so they may come from any link on their way.
+        """
+        return self.sign == "nic" and _NIC_ERRORS in self.evidence
+
     def __str__(self) -> str:
         return f"{self.node} ({self.sign}): {self.evidence}"
 
@@ -133,7 +141,7 @@ def issues_from_readings(
         if nic.flaps >= rules.nic_flaps:
             yield HealthIssue(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
         if nic.errors >= rules.nic_errors:
-            yield HealthIssue(node, "nic", f"{nic.name} had {nic.errors} errors within {window}")
+            yield HealthIssue(node, "nic", f"{nic.name} had {nic.errors} {_NIC_ERRORS} {window}")
         if nic.down_for is not None and (spare or nic.down_for >= _PERSISTENT_SECONDS):
             yield HealthIssue(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
     if readings.driver_silent_for >= _PERSISTENT_SECONDS:

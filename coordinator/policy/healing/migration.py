@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from cw_snapshot.coordinator.fabric.monitor import RUNNER_INTERVAL
 from cw_snapshot.coordinator.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing import decisions
@@ -19,6 +20,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.verdict import FabricFault
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 
 UNEXAMINED = "unexamined"
@@ -36,6 +38,8 @@ class AutoMigration:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._streak = SlowStreak()
+        self._excused: dict[tuple[str, str], float] = {}
+        """By node and sign: when a faulty link between switches last explained it."""
         self._poll_at = self._sick_at = 0.0
         self._ran = self._waits = False
         self._locked_out = False
@@ -80,7 +84,8 @@ class AutoMigration:
                 for node, taint in sorted(supervisor.shared.pods.drained(job.id).items())
                 if node in nodes
             ]
-        supervisor.issues = [*found.issues, *await self._straggler_issues(job, rules)]
+        issues = await self._without_foreign_errors(found.issues, rules)
+        supervisor.issues = [*issues, *await self._straggler_issues(job, rules)]
         if supervisor.whole and ("nic" in rules.on or "slow" in rules.on):
             supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job, found.unknown)
         else:
@@ -117,7 +122,11 @@ class AutoMigration:
             supervisor.straggler = None
             return []
         straggler = await supervisor.in_thread(supervisor.checker.straggler, job)
-        if straggler.kind != "unknown":
+        blamed = straggler.node if straggler.kind == "link" else None
+        if blamed and (fault := await self._fault_beyond(blamed, rules)):
+            self._excuse(blamed, "slow", f"the job waits for {straggler.link}", fault, rules)
+            supervisor.straggler, self._streak = straggler, SlowStreak()
+        elif straggler.kind != "unknown":
             supervisor.straggler, self._streak = (
                 straggler,
                 self._streak.extended(straggler.node, supervisor.ticks),
@@ -128,6 +137,41 @@ class AutoMigration:
         if node and node in job.nodes and supervisor.straggler and self._streak.is_persistent(rules):
             return [HealthIssue(node, "slow", "; ".join(supervisor.straggler.evidence))]
         return []
+
+    async def _without_foreign_errors(
+        self, issues: Sequence[HealthIssue], rules: MigrateConfig
+    ) -> list[HealthIssue]:
+        """Leave out the errors of NICs that a lossy link between switches explains. They are counted over
+        `rules.window`, so that holds as long after the link's repair.
+        """
+        kept = []
+        for issue in issues:
+            if issue.counts_bad_frames:
+                if (fault := await self._fault_beyond(issue.node, rules)) and fault.symptom == "loss":
+                    self._excuse(issue.node, issue.sign, issue.evidence, fault, rules)
+                if self._is_excused(issue.node, issue.sign, rules):
+                    continue
+            kept.append(issue)
+        return kept
+
+    async def _fault_beyond(self, node: str, rules: MigrateConfig) -> FabricFault | None:
+        supervisor = self._supervisor
+        reading = await supervisor.in_thread(
+            supervisor.shared.fabric.fresh, min(rules.every, RUNNER_INTERVAL)
+        )
+        return reading.verdict.fault_beyond(node) if reading.verdict else None
+
+    def _is_excused(self, node: str, sign: str, rules: MigrateConfig) -> bool:
+        at = self._excused.get((node, sign))
+        return at is not None and self._supervisor.ticks - at <= rules.window.total_seconds()
+
+    def _excuse(self, node: str, sign: str, what: str, fault: FabricFault, rules: MigrateConfig) -> None:
+        supervisor, topic = self._supervisor, f"fabric {node} {sign}"
+        if not self._is_excused(node, sign, rules):
+            supervisor.reset_log_topics(topic)
+        self._excused[node, sign] = supervisor.ticks
+        why = f"the probes find no fault of that node, and one on the link {fault.link}: {fault.evidence}"
+        supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", True)
 
     async def _handle_issues(self, job: ClusterJob, rules: MigrateConfig) -> None:
         supervisor = self._supervisor

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.healing import decisions
@@ -73,6 +74,7 @@ class HealingContext:
     now: Callable[[], Instant] = Instant.now
     on_healed: Callable[[], None] = lambda: None
     pods: PodHealing | None = None
+    fabric: FabricMonitor = field(default_factory=lambda: FabricMonitor(lambda: None))
     supervisors: dict[str, JobSupervisor] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
     """The spare nodes that a recovery or migration in progress is about to use."""

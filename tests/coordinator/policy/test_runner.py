@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
+from cw_snapshot.coordinator.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
@@ -23,6 +24,7 @@ from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
+from cw_snapshot.coordinator.policy.jobs.documents import LocalPolicyState
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
@@ -43,6 +45,7 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import LaunchedTree
 from tests.coordinator.policy.ward import Ward
+from tests.fabric_verdicts import verdict
 
 POLICY = """\
 version: 1
@@ -436,8 +439,11 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     supervisor.witness_margin = 0
     supervisor.alert("sick node", "not migrated", Blocker("no-spares", "none"), ())
     election = Election(Settings(tmp_path), print)
-    election.status = ElectionStatus(shared=True)
-    metrics = PolicyMetrics(None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election)
+    election.status, election.documents = ElectionStatus(shared=True), LocalPolicyState(tmp_path)
+    (fabric := FabricMonitor(lambda: verdict(["spine2 -> leaf1"]))).fresh(timedelta())
+    metrics = PolicyMetrics(
+        None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election, fabric=fabric
+    )
     metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"
