@@ -265,9 +265,10 @@ static void send_probe(uint32_t number)
 	if (flow->stamp && flow->when_sent.steps == offset.steps)
 		packet.probe.previous_sent = flow->stamp + flow->when_sent.raw_minus_wall;
 	packet.probe.proof = proof_of(&packet.probe);
-	/* A full-sized probe takes longer on the wire, so it is not timed. One that does not leave gets no number. */
+	/* A full-sized probe takes longer on the wire, so it is not timed. One that does not leave gets no number,
+	 * unless the NIC's MTU has become too small: that is a loss. */
 	if (send_with(flow, &packet, full ? (uint16_t)flow->is.full_size : sizeof(struct probe), SOL_SOCKET, SO_TIMESTAMPING,
-		      full ? 0 : SOF_TIMESTAMPING_TX_SOFTWARE)) {
+		      full ? 0 : SOF_TIMESTAMPING_TX_SOFTWARE) || errno == EMSGSIZE) {
 		reports[number].sent = next;
 		flow->stamp = 0;
 		flow->when_sent = offset;

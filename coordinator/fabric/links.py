@@ -47,6 +47,8 @@ class LinkTable:
     """The address at which a link enters its switch, as a position in the readings' addresses, or -1."""
     paths: Integers
     """For each flow its links, padded with -1. A flow whose route is in doubt has none."""
+    pathless: Flags
+    """Which flows those are."""
     unused: list[str]
     """The addresses of the cluster file's switches that no flow enters by."""
     untraced: Mapping[str, str]
@@ -74,7 +76,7 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
     unused, paths = [one for one in switches if one not in crossed], paths[:, (paths >= 0).any(axis=0)]
     return LinkTable(
-        built.names, built.tiers(), ends, kinds, ports, np.ascontiguousarray(paths), unused, untraced
+        built.names, built.tiers(), ends, kinds, ports, np.ascontiguousarray(paths), ~usable, unused, untraced
     )
 
 
@@ -150,7 +152,8 @@ class _Builder:
     def add_ends_of_traces(self) -> None:
         flows, length = self._flows, self._length
         last, leaf = self._owner[self._routes[np.arange(len(length)), length - 1]], self._leaf[flows.target]
-        cut = (flows.hops < 0) & (length > 0) & (last != leaf)
+        # A NIC that does not even reach its own leaf explains these flows by itself.
+        cut = (flows.hops < 0) & (length > 0) & (last != leaf) & (leaf != self._unseen)
         sources, link = np.unique(last[cut], return_inverse=True)
         # The next switch is known if it must be the same leaf for all these flows.
         following = np.where(length + 1 == flows.hops.max(initial=0), leaf, self._unseen)[cut]

@@ -84,8 +84,10 @@ def find_suspects(
         for _ in range(_WORST):
             if (scores := rest.scores(floor)).max() >= doubtful:
                 rest = without(rest, int(scores.argmax()))
-        usual = min(0.5, max(floor, 2 * rest.failed.sum() / max(rest.tried.sum(), 1)))
-        strong = found < MAX_SUSPECTS and bool(left.scores(usual).max() >= _ENOUGH)
+        others = rest if rest.tried.any() else left
+        share = others.failed.sum() / others.tried.sum()
+        usual = min(0.5, max(floor, 2 * share))
+        strong = found < MAX_SUSPECTS and bool(share < 0.5 and left.scores(usual).max() >= _ENOUGH)
         before = left.scores(rate := usual if strong else floor)
         rest = without(left, best := int(before.argmax()))
         explained, flows = before - rest.scores(rate), left.flows & ~rest.flows

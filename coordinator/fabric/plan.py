@@ -58,6 +58,9 @@ def plan_flows(
             for number, nic in enumerate(nics, nic_count)
         ]
         pairs = [pair for pair in _pairs(len(nics), shuffler) if nics[pair[0]].node != nics[pair[1]].node]
+        for lonely in sorted(set(range(len(nics))).difference(*pairs)):  # its neighbours are on its own node
+            others = [at for at, nic in enumerate(nics) if nic.node != nics[lonely].node]
+            pairs += [(lonely, other) for other in shuffler.sample(others, min(2, len(others)))]
         peers = Counter(end for pair in pairs for end in pair)
         wanted = max(_LEAST_FLOWS, min(_MOST_FLOWS, _FLOWS_OF_SMALL_NETWORKS // max(len(nics), 1)))
         for pair in pairs:

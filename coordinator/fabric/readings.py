@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from cw_snapshot.coordinator.protocol.messages.probes import MAX_HOPS, ProbeReadAnswer
+from cw_snapshot.coordinator.protocol.messages.probes import ABSENT, MAX_HOPS, ProbeReadAnswer
 
 Integers = NDArray[np.int64]
 Flags = NDArray[np.bool_]
@@ -126,7 +126,7 @@ def opposite_ages(answers: Mapping[str, ProbeReadAnswer]) -> dict[str, list[int]
         for one, age in zip(answer["flows"]["id"], answer["flows"]["age"], strict=True)
     }
     return {
-        node: [ages.get(one ^ 1, -1) for one in answer["flows"]["id"]] for node, answer in answers.items()
+        node: [ages.get(one ^ 1, ABSENT) for one in answer["flows"]["id"]] for node, answer in answers.items()
     }
 
 

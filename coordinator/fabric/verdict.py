@@ -107,6 +107,8 @@ class NetworkVerdict:
     unknown_count: int = 0
     unseen_nodes: Collection[str] = ()
     """Those with a link that is unknown."""
+    affected: Mapping[FabricLink, Collection[str]] = field(default_factory=dict)
+    """For a faulty link of a leaf, the nodes that it may slow. One higher up may slow any."""
     delays: list[OneWayDelay] = field(default_factory=list)
     nodes: frozenset[str] = frozenset()
     """Those whose probes were read."""
@@ -128,7 +130,8 @@ class NetworkVerdict:
         left_out = node not in self.nodes or any(name.partition(":")[0] == node for name in self.silent)
         if left_out or node in self.unseen_nodes or any(link.node == node for link in suspects):
             return None
-        return next((fault for fault in self.faults if fault.link.kind == "switches"), None)
+        between = (fault for fault in self.faults if fault.link.kind == "switches")
+        return next((fault for fault in between if node in self.affected.get(fault.link, [node])), None)
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -149,7 +152,9 @@ class NetworkVerdict:
 
 @dataclass(frozen=True)
 class FabricJudge:
-    """Judges one reading. Without all NICs of the `required` nodes, the network is not clear."""
+    """Judges one reading. Without all NICs of the `required` nodes, or else of those that answer, the network
+    is not clear.
+    """
 
     flows: FlowReadings
     table: LinkTable
@@ -163,6 +168,7 @@ class FabricJudge:
     def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
         flows, table, count = self.flows, self.table, len(self.table.kinds)
         faults, doubts, marks, suspect_flows = [], [], dict[int, bool](), []
+        affected: dict[FabricLink, set[str]] = {}
         for symptom in symptoms:
             probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
             floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
@@ -171,10 +177,25 @@ class FabricJudge:
                 evidence = self._evidence(symptom, suspect)
                 if suspect.certain:
                     faults.append(FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence))
+                    affected |= self._affected(links[0], suspect)
                 else:
                     doubts.append(FabricDoubt(evidence, links))
                 marks |= {one: marks.get(one) or suspect.certain for one in suspect.links[:MAX_CANDIDATES]}
                 suspect_flows += flows.ids[suspect.flows].tolist()
+            # Flows whose route is not known can name no link, but do not clear any either.
+            tried, failed = (int(values[table.pathless].sum()) for values in (probes, bad))
+            if failed >= 3 + 3 * floor * tried:
+                what = "lost" if symptom == "loss" else "late"
+                doubts.append(
+                    FabricDoubt(
+                        f"{failed:,} probes {what} on flows whose route is changing, or has a switch "
+                        "that does not answer traces"
+                    )
+                )
+        if flows.sent.any() and (flows.hops < 0).all():
+            doubts = [
+                FabricDoubt("no probe has arrived: a firewall must pass UDP between any ports of the nodes")
+            ]
         if "queue" in symptoms:
             doubts += self._standing_queues(marks)
         probes_of, lost = (link_totals(table.paths, values, count) for values in (flows.sent, flows.lost))
@@ -206,7 +227,17 @@ class FabricJudge:
             drawn=list(self._drawn(marks, seen.tolist())),
             suspect_flows=suspect_flows,
             nodes=frozenset(nic.node for nic in flows.nics),
+            affected=affected,
         )
+
+    def _affected(self, link: FabricLink, suspect: Suspect) -> dict[FabricLink, set[str]]:
+        """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
+        flows, table = self.flows, self.table
+        if 1 not in table.tiers[ends := table.ends[suspect.links[0]]]:
+            return {}
+        on_leaf = np.flatnonzero(np.isin(table.ends[: len(flows.nics), 1], ends))
+        nics = np.concatenate([on_leaf, flows.source[suspect.flows], flows.target[suspect.flows]])
+        return {link: {flows.nics[nic].node for nic in np.unique(nics).tolist()}}
 
     def _link(self, number: int, look_up: Callable[[str], str] = str) -> FabricLink:
         table, nics = self.table, self.flows.nics
@@ -261,7 +292,9 @@ class FabricJudge:
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
             yield FabricDoubt(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
-        if (few := [link for link, node in unseen.items() if node in required]) or not any_seen:
+        if (
+            few := [link for link, node in unseen.items() if node in required or not required]
+        ) or not any_seen:
             yield FabricDoubt(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",
                 list(map(self._link, few[:MAX_CANDIDATES])),

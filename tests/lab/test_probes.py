@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.fabric.run import probing
+from cw_snapshot.coordinator.fabric.run import always_on_verdict, probing, turn_on
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.lab import agents, fabric, labs, namespaces
 from cw_snapshot.lab.labs import Lab
@@ -115,3 +115,29 @@ def test_dead_agents_and_moved_routes_are_not_blamed(lab: Lab, tmp_path: Path) -
         faults = [fault for fault in probes.verdict().faults if fault.symptom == "loss"]
         assert {names[fault.link.port] for fault in faults} == {"leaf2", "spine2"}
         assert all("compare the MTUs" in fault.evidence for fault in faults)
+
+
+@pytest.mark.slow
+def test_always_on_with_a_nic_that_loses_its_address_or_is_replaced(lab: Lab, tmp_path: Path) -> None:
+    settings, node = Settings(state_dir=tmp_path, cluster=lab.cluster_file), lab.node("n2")
+    turn_on(settings, NODES, "eth", 0)
+
+    def ip(words: str) -> None:
+        namespaces.ip("-n", node.namespace, *words.split())
+
+    eventually("it is clear", lambda: always_on_verdict(settings, 6, NODES).state == "clear", 60)
+    before = namespaces.ip("-n", node.namespace, "route", "show", "dev", "eth0").splitlines()
+    ip("address flush dev eth0")
+    os.kill(agents.agent_pid(lab.folder, node), signal.SIGKILL)
+    eventually("its agent has ended", lambda: not namespaces.processes([node.namespace]), 30)
+    lab.revive("n2")
+    eventually("it is named", lambda: "n2:eth0" in str(named(always_on_verdict(settings, 6))), 60)
+    ip("link delete eth0")
+    port = node.nics[0]
+    cable = [f"link add {port.name} type veth peer name eth0 netns {node.namespace}"]
+    namespaces.batch([*cable, f"link set {port.name} master {port.bridge} up"], namespace=lab.plan.switch)
+    for words in (f"address add {port.ipv4} dev eth0", "link set eth0 up"):
+        ip(words)
+    for route in (line for line in before if "via" in line):
+        ip(f"route add {route} dev eth0")
+    eventually("it is clear again", lambda: always_on_verdict(settings, 6, NODES).state == "clear", 90)

@@ -147,14 +147,17 @@ def resume_always_on(settings: Settings) -> None:
 
 
 def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> None:
-    """Keep a prober running. After a boot, NICs may get their addresses later than the agent starts."""
+    """Keep a prober running. After a boot, NICs may appear later than the agent starts."""
     while True:
         with _lock:
             if not run.probing and not run.closed.is_set():
                 run.start_again(plan, ports)
         if run.probing:
             run.probing.serve()
-            run.probing, run.problem = None, "its cw-prober has ended"
+            with _lock:
+                run.probing, run.problem = None, "its cw-prober has ended"
+                while run.receivers:  # a NIC may have been replaced
+                    run.receivers.popitem()[1].close()
         if run.closed.wait(_RESTART_SECONDS):
             return
 

@@ -22,7 +22,7 @@ MUTE = 255
 FULL_EVERY = 8
 
 _RECEIVE_BUFFER = 4 << 20
-_SO_RCVBUFFORCE, _SO_TIMESTAMPING = 33, 37
+_SO_RCVBUFFORCE, _SO_TIMESTAMPING, _IP_FREEBIND = 33, 37, 15
 _RX_SOFTWARE, _SOFTWARE, _TSONLY = 1 << 3, 1 << 4, 1 << 11
 _PMTUDISC_PROBE = 3
 """Never fragment, and ignore what routers say of the path's MTU: a link with a small one must lose probes."""
@@ -78,7 +78,8 @@ def _bound(nic: str, address: str, port: int, options: Sequence[tuple[int, int, 
     with ExitStack() as failed:
         made = failed.enter_context(socket.socket(_family(address).family, socket.SOCK_DGRAM))
         made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
-        for option in options:
+        # A NIC that has lost its address is probed all the same, and so found dead.
+        for option in (*options, (socket.IPPROTO_IP, _IP_FREEBIND, 1)):
             made.setsockopt(*option)
         made.bind((address.partition("/")[0], port))
         failed.pop_all()

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.node.probing.counting import COUNTS, NicCounter
 from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport
 from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
 from cw_snapshot.coordinator.protocol.messages.probes import (
+    ABSENT,
     ALWAYS_ON,
     HISTORY_SECONDS,
     NicReadingJson,
@@ -32,13 +33,14 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
 from cw_snapshot.errors import CwError, ExitCode
 
 SILENT_PEER_SECONDS = 3600
-"""Nothing is sent to a node that has sent nothing for so long: its addresses may be somebody else's by now.
+"""Nothing is sent to a node that neither we nor a command have heard for so long: its addresses may be
+somebody else's by now.
 """
 _STEP, _TRACE_STEP = 1.0, 0.05
 _EARLY_SECONDS, _EARLY_STEP = 30.0, 0.25
 _FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 0.2, 15.0, 60.0
 """Seconds before a pass of traces. The first waits for the opposite flows, which tell how long routes are."""
-_STEADY_SECONDS = 2.0
+_DRAINING_SECONDS, _STEADY_SECONDS = 0.5, 2.0
 _PATIENCE = 1.5
 """The seconds that a question waits for the prober, and for traces."""
 _counts_of = attrgetter(*COUNTS)
@@ -72,7 +74,7 @@ class NodeProbeRun:
         self._incoming = [flow for counter in self._counters for flow in counter.flows.values()]
         self._tracers = [FlowTracer() for _ in self._flows]
         self._sent, self._drops = [0] * len(self._flows), [0] * len(receivers)
-        self._disturbed_at = [now] * len(receivers)
+        self._disturbed_at, self._full_at = [now] * len(receivers), [-math.inf] * len(receivers)
         self._heard_at = {flow["node"]: now for flow in self._flows}
         self._begun = now
         self._early = [(now, self._totals())]
@@ -88,7 +90,9 @@ class NodeProbeRun:
         stopped.
         """
         with suppress(OSError):
-            while True:
+            interfaces = self._interfaces()
+            # After a driver's reload, the sockets are bound to a NIC that no longer exists.
+            while self._interfaces().items() <= interfaces.items():
                 quiet, traces = self._requests(time.monotonic())
                 if traces != quiet:
                     self._ask(traces)
@@ -101,6 +105,13 @@ class NodeProbeRun:
         with self._changed:
             self._ended = True
             self._changed.notify_all()
+
+    def _interfaces(self) -> dict[str, int]:
+        found = {}
+        for nic in self._plan["nics"]:
+            with suppress(OSError):
+                found[nic["name"]] = socket.if_nametoindex(nic["name"])
+        return found
 
     def stop(self) -> None:
         self._prober.kill()
@@ -131,6 +142,11 @@ class NodeProbeRun:
                 plan=plan, seconds=asked - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
             )
             if (theirs := question["ages"]) is not None:
+                self._heard_at |= {
+                    flow["node"]: asked
+                    for flow, age in zip(self._flows, theirs, strict=True)
+                    if age != ABSENT
+                }
                 columns["recent"] = self._counted(ages, since, asked)[0]
                 columns |= dict(zip(COUNTS, self._counted(theirs, since, asked)[1:], strict=True))
                 self._add_details(answer)
@@ -188,13 +204,16 @@ class NodeProbeRun:
             self._changed.notify_all()
 
     def _count(self, report: ProberReport, now: float) -> None:
-        full = [at for at, drops in enumerate(report.drops) if drops != self._drops[at]]
+        skipped = set()
+        for at, counter in enumerate(self._counters):
+            if report.drops[at] != self._drops[at]:
+                self._full_at[at] = time.monotonic()  # the answer may have taken long
+            # What a full socket has kept is not counted: it takes a while to read, and a gap follows it.
+            if self._reported_at < self._full_at[at] + _DRAINING_SECONDS:
+                counter.forget_numbers()
+                skipped.add(counter)
+                self._disturbed_at[at] = now
         self._sent, self._drops = report.sent, report.drops
-        for at in full:
-            self._counters[at].forget_numbers()
-            self._disturbed_at[at] = now
-        # What a full socket has kept is not counted either: its gaps may be anywhere.
-        skipped = {self._counters[at] for at in full}
         for arrival in report.arrivals:
             if receiver := self._receivers.get(arrival.flow):
                 counter, node = receiver

@@ -115,6 +115,8 @@ class ProbeReadAnswer(TypedDict):
     """
 
 
+ABSENT = -2
+"""In `ages`: the sender's agent has not answered."""
 ALWAYS_ON = "always"
 ALWAYS_ON_KEY = "network/probes.json"
 """The document in the cluster's store that lists the nodes of that run."""

@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
 from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
-from cw_snapshot.coordinator.fabric.plan import routed_networks
+from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.fabric.readings import DelayLines, join_readings
 from tests.coordinator.fabric.fat_tree import FatTree
 
@@ -103,6 +103,41 @@ def test_a_fabric_that_loses_everywhere_is_neither_clear_nor_blamed_on_one_link(
     assert (verdicts[-1].state, verdicts[-1].exit_code) == ("unsure", 20)
 
 
+def test_a_firewall_is_not_a_link():
+    tree = FatTree(2)
+    change(tree, tree.routes, hops=-1, highest=0, expected=0, timed=0)
+    verdict = tree.judge().verdict()
+    assert not verdict.faults and "firewall" in verdict.doubts[0].evidence
+
+
+def test_loss_behind_a_silent_switch_is_not_clear():
+    tree = FatTree(3)
+    silent = {address for (*_, switch), address in tree.addresses.items() if switch == "core0.0"}
+    for answer in tree.answers.values():
+        answer["routes"] = [
+            [-1 if answer["addresses"][at] in silent else at for at in route] for route in answer["routes"]
+        ]
+    assert after(tree, 60, {}).state == "clear"
+    verdict = after(tree, 60, {("agg0.0", "core0.0"): 0.01})
+    assert verdict.state == "unsure" and "does not answer traces" in verdict.doubts[0].evidence
+
+
+def test_a_leafs_link_excuses_only_the_nodes_that_it_can_slow():
+    tree = FatTree(8)
+    verdict = after(tree, 60, {SPINE: 0.01})
+    excused = [node for node in tree.answers if verdict.fault_beyond(node)]
+    assert {f"n{at:05}" for at in range(16, 24)} <= set(excused) and len(excused) < 100
+
+
+def test_no_nic_is_left_without_flows():
+    nics = [
+        NicUnderTest(node, f"eth{n}", f"10.0.{n}.{at}/16") for at, node in enumerate("ab") for n in range(8)
+    ]
+    for seed in range(200):
+        plans = plan_flows(routed_networks(nics), dict.fromkeys(nics, 1), dict.fromkeys(nics, 1500), seed)
+        assert list(map(len, plans.values())) == [8, 8]
+
+
 def test_links_that_carry_the_same_flows_are_candidates():
     tree = FatTree(2)
     tree.answers = {node: tree.answers[node] for node in ("n00000", "n00001")}
@@ -150,7 +185,8 @@ def test_flows_that_have_moved_blame_nothing():
     change(tree, {flow ^ 1 for flow in tree.flows_of[SPINE]}, revision=1)
     flows = join_readings(earlier, tree.answers)
     verdict = replace(judge, flows=flows, table=find_links(flows, tree.switches, {})).verdict()
-    assert verdict.state == "clear" and [link.port for link in verdict.unknown] == [tree.addresses[SPINE]]
+    assert not verdict.faults and "route is changing" in verdict.doubts[0].evidence
+    assert [link.port for link in verdict.unknown] == [tree.addresses[SPINE]]
 
 
 def test_a_standing_queue_is_no_clock_error():

@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
@@ -70,9 +71,8 @@ def test_what_a_prober_sends_and_accepts(peer):
 def test_a_stopped_prober_and_its_full_socket_lose_nothing(address):
     with ExitStack() as made:
         sockets = [made.enter_context(open_receiver("lo", address)) for _ in range(2)]
-        sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
         runs = [
-            NodeProbeRun(plan(address, sockets[1 - n].getsockname()[1], n, per_tick=4), [sockets[n]])
+            NodeProbeRun(plan(address, sockets[1 - n].getsockname()[1], n, per_tick=4 + 60 * n), [sockets[n]])
             for n in range(2)
         ]
         for one in runs:
@@ -87,8 +87,9 @@ def test_a_stopped_prober_and_its_full_socket_lose_nothing(address):
         os.kill(runs[0]._prober._process.pid, signal.SIGSTOP)
         with pytest.raises(NotProbingError):
             runs[0].read(READ)
+        meminfo = partial(sockets[0].getsockopt, socket.SOL_SOCKET, 55, 36)
+        eventually("its socket drops probes", lambda: any(meminfo()[32:]), 60)
         os.kill(runs[0]._prober._process.pid, signal.SIGCONT)
-        sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
         sent = count(1, "sent")
         eventually("it counts again", lambda: count(0, "highest") > sent, 30)
         assert runs[0]._drops[0] > 0 and count(0, "lost") == count(1, "lost") == 0
@@ -116,12 +117,14 @@ def test_a_run_stops_by_itself(peer, tmp_path, monkeypatch):
     with pytest.raises(NotProbingError):
         ask(probes.PROBE_READ, READ)
     # One that is always on does not, but leaves a node alone that never answers.
-    monkeypatch.setattr(run, "SILENT_PEER_SECONDS", 0.5)
+    monkeypatch.setattr(run, "SILENT_PEER_SECONDS", 2)
     ask(probes.PROBE_OPEN, {"run": probes.ALWAYS_ON, "nics": {"lo": "127.0.0.1"}, "seconds": 30})
     try:
         ask(probes.PROBE_START, plan(*peer.getsockname(), run=probes.ALWAYS_ON))
         falls_silent(peer)
-        assert ask(probes.PROBE_READ, READ | {"run": probes.ALWAYS_ON})["flows"]["sent"][0] > 0
+        ask(probes.PROBE_READ, READ | {"run": probes.ALWAYS_ON})  # says that the peer's agent is in the run
+        peer.settimeout(30)
+        assert peer.recv(2000)
         assert (tmp_path / probes.ALWAYS_ON_FILE).stat().st_mode & 0o077 == 0
     finally:
         ask(probes.PROBE_STOP, {"run": probes.ALWAYS_ON})
