@@ -49,7 +49,7 @@ def _agent_for_users() -> Finding | None:
     return None
 
 
-def _print(findings: list[Finding]) -> None:
+def print_findings(findings: list[Finding]) -> None:
     for finding in findings:
         click.echo(f"{_MARK[finding.severity]}  {printable(finding.what)}")
         if finding.severity is not Severity.OK:
@@ -90,5 +90,5 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
                 findings.append(Finding("harmed", Severity.REFUSAL, error.message, evidence, error.fix))
     code = exit_code(findings)
     document = {"findings": [f.to_json() for f in findings], "exit_code": int(code)}
-    context.emit("doctor", document, lambda: _print(findings))
+    context.emit("doctor", document, lambda: print_findings(findings))
     return int(code)

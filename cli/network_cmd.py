@@ -13,6 +13,7 @@ from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.cli.network_audit_cmd import audit_command
 from cw_snapshot.cli.network_disable_cmd import disable_command, enable_command
 from cw_snapshot.cli.network_probe_cmd import NICS, probe_command
 from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
@@ -99,6 +100,7 @@ def plugin_path_command(context: CommandContext, profiler: bool, rccl: bool) -> 
 
 network_command.add_command(test_command)
 network_command.add_command(probe_command)
+network_command.add_command(audit_command)
 network_command.add_command(disable_command)
 network_command.add_command(enable_command)
 network_command.add_command(plugin_path_command)

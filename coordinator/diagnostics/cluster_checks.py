@@ -78,26 +78,26 @@ def check_nodes(
     certificates = {_OURS: ours} | {node: one.answer["certificates"] for node, one in checkups.items()}
     first = min(one["expires"] for one in certificates.values())
     tested = f"{len(checkups)} node(s)"
-    findings = _summary(
+    findings = summarize(
         "agents", f"{len(facts)} agent(s) answer under their names", _agents(described, set(out_of_service))
     )
-    findings += _summary(
+    findings += summarize(
         "certificates", f"the first certificate expires on {_day(first)}", _expiry(certificates)
     )
     if facts:
         same = f"{len(facts)} agent(s) have this version, {version('cw-snapshot')}"
-        findings += _summary("versions", same, _versions(facts, asked))
+        findings += summarize("versions", same, _versions(facts, asked))
     if checkups:
         agree = f"the clocks of {tested} are within {MAX_SKEW.total_seconds():g} s of this machine's"
-        findings += _summary("clocks", agree, _clocks(checkups))
+        findings += summarize("clocks", agree, _clocks(checkups))
     if len(checkups) > 1:
-        findings += _summary("ports", f"TCP and UDP pass between {tested}", _ports(probed))
+        findings += summarize("ports", f"TCP and UDP pass between {tested}", _ports(probed))
     if checkups and stores is not None:
-        findings += _summary("node-repository", f"{tested} can write to the same repository", stores.items())
+        findings += summarize("node-repository", f"{tested} can write to the same repository", stores.items())
     return findings
 
 
-def _summary(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> list[Finding]:
+def summarize(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> list[Finding]:
     """Merge the findings that differ only in node and evidence. Without any, return one that says so."""
     alike: dict[Finding, dict[str, list[str]]] = {}
     for node, finding in found:
@@ -111,7 +111,7 @@ def _summary(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> 
     return merged or [Finding(code, Severity.OK, all_well)]
 
 
-def _reason(error: CwError) -> str:
+def error_reason(error: CwError) -> str:
     """Return what an error says, without the node's name and address."""
     if isinstance(error, NodeUnreachableError):
         return re.sub(r"^.*ipv[46]:\S+ ", "", error.fields["why"])
@@ -121,14 +121,14 @@ def _reason(error: CwError) -> str:
 def _agents(described: Mapping[str, wire.NodeFacts | CwError], out_of_service: set[str]) -> NodeFindings:
     for node, facts in described.items():
         if isinstance(facts, NodeCertificateError):
-            yield node, refusal("certificates", "TLS fails with some agents", _reason(facts), facts.fix)
+            yield node, refusal("certificates", "TLS fails with some agents", error_reason(facts), facts.fix)
         elif isinstance(facts, NodeUnreachableError) and node in out_of_service:
             what, fix = "some nodes that are off or drained don't answer", "check again when they are back"
             yield node, Finding("agents", Severity.WARNING, what, "", fix)
         elif isinstance(facts, NodeUnreachableError):
-            yield node, refusal("agents", "some agents don't answer", _reason(facts), facts.fix)
+            yield node, refusal("agents", "some agents don't answer", error_reason(facts), facts.fix)
         elif isinstance(facts, CwError):
-            yield node, refusal("agents", "some agents answer with an error", _reason(facts), facts.fix)
+            yield node, refusal("agents", "some agents answer with an error", error_reason(facts), facts.fix)
         elif facts.node != node:
             what = "some agents have another name than in the cluster file"
             fix = "set AGENT_NODE in the node's agent.env, or --node, to its name in the cluster file"
@@ -166,7 +166,10 @@ def _versions(
             what = "some agents are too old to check their expiry, clock, ports and repository"
             yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
         elif isinstance(answer, CwError):
-            yield node, refusal("agents", "some agents could not be checked", _reason(answer), answer.fix)
+            yield (
+                node,
+                refusal("agents", "some agents could not be checked", error_reason(answer), answer.fix),
+            )
         elif theirs != ours:
             what = f"some agents have another version than this machine's {ours}"
             yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
@@ -185,7 +188,7 @@ def _ports(probed: Mapping[str, PortsAnswer | CwError]) -> NodeFindings:
     udp = "UDP is blocked between some nodes, so leases run out, and migrations are refused"
     for node, answer in probed.items():
         if isinstance(answer, CwError):
-            yield node, refusal("ports", "some agents could not test ports", _reason(answer), answer.fix)
+            yield node, refusal("ports", "some agents could not test ports", error_reason(answer), answer.fix)
             continue
         for what, peers, ports in (
             (tcp, answer["tcp"], "every TCP port"),
@@ -213,7 +216,7 @@ def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None
     if isinstance(answer, CwError):
         if answer.code in _TOO_OLD:
             return None
-        what, evidence = "a node can't reach the repository", _reason(answer)
+        what, evidence = "a node can't reach the repository", error_reason(answer)
     elif answer["fingerprint"] != ours:
         what, evidence = "a node has another repository in the place of ours", ""
     elif answer["unwritable"]:

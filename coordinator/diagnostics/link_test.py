@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
+from itertools import cycle
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_all
@@ -57,7 +58,7 @@ finishing after the last.
 class NoSharedNetworkError(CwError):
     """No chosen NIC of {nodes} is in a subnet with one of another node.
 
-    Fix: check --nodes and --nics. Links across routers can't be tested.
+    Fix: check --nodes and --nics. `cw-snapshot network audit` also tests across routers.
     """
 
     code = "no-shared-network"
@@ -117,14 +118,18 @@ class LinkTestReport:
         }
 
 
+def least_seconds(count: int) -> int:
+    """Return the time that a link test of `count` rounds must be given."""
+    return math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
+
+
 def round_seconds(count: int, seconds: float) -> float:
     """Return the seconds that each round of a link test gets, if `count` rounds must fit into `seconds`. A
     round measures several pairs of NICs at once.
 
     :raises LinkTestTooShortError: a round would be too short to measure anything.
     """
-    needed = math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
-    if seconds < needed:
+    if seconds < (needed := least_seconds(count)):
         raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
     return min(_LONGEST_ROUND, (seconds - _OPENING - _CLOSING) * _FIRST_PASS / count)
 
@@ -136,10 +141,14 @@ def run_link_test(
     seconds: float,
     factor: float,
     tell: Callable[[str], None],
+    group: Callable[[Sequence[NicUnderTest]], Networks] = networks_of,
+    at_least: float = 0,
 ) -> LinkTestReport:
     """Measure the rate between all pairs of the chosen NICs of `nodes`, within `seconds`.
 
     :param factor: a pair is slow if the usual rate in its subnet is more than this many times its own.
+    :param group: finds the NICs that should reach each other.
+    :param at_least: repeat the rounds until so many seconds have passed.
     :raises CwError: the test can't be done as asked, or an agent does not answer.
     """
     began = time.monotonic()
@@ -149,7 +158,7 @@ def run_link_test(
         answers = test.ask(topics.NICS, {node: LinkTestQuestion(key=test.key) for node in nodes})
         every = (NicUnderTest(node, **nic) for node in nodes for nic in answers[node]["nics"])
         nics = [nic for nic in every if matches_ifname(choice, nic.name)]
-        networks = networks_of(nics)
+        networks = group(nics)
         tested = {nic for members in networks.values() for nic in members}
         missing = list(missing_nics(networks, nodes))
         # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
@@ -163,6 +172,9 @@ def run_link_test(
             test.listen(sorted(tested), length)
             if not all(test.measure(paths, length) for paths in plan):
                 raise LinkTestTimeoutError(seconds=seconds)
+            for paths in cycle(plan):
+                if time.monotonic() - began >= at_least or not test.measure(paths, length):
+                    break
             # Other load can only slow a path, so its best result counts.
             for _ in range(_REPEATS):
                 bad = PathComparison(networks, test.results, factor).bad

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.protocol.messages.checkup import (
     RepositoryAnswer,
     RepositoryQuestion,
 )
+from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.errors import CwError
 
@@ -58,6 +59,14 @@ def answered(answers: Mapping[str, _T | CwError]) -> dict[str, _T]:
 
 def _timeout(clients: Clients, limit: timedelta) -> timedelta:
     return limit + len(clients) * _PER_NODE
+
+
+def ask_nodes(
+    clients: Clients, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta
+) -> dict[str, AnswerT | CwError]:
+    """Ask all nodes the same question."""
+    timeout = _timeout(clients, limit)
+    return ask_at_once({node: one.ask_async(topic, question, timeout) for node, one in clients.items()})
 
 
 def describe(clients: Clients, limit: timedelta = CALL_TIMEOUT) -> dict[str, wire.NodeFacts | CwError]:
@@ -128,5 +137,4 @@ def repositories(
 ) -> dict[str, RepositoryAnswer | CwError]:
     """Ask what the nodes find at the repository's path or URL."""
     question = RepositoryQuestion(url=url, seconds=limit.total_seconds())
-    timeout = _timeout(clients, 2 * limit)
-    return ask_at_once({node: one.ask_async(REPOSITORY, question, timeout) for node, one in clients.items()})
+    return ask_nodes(clients, REPOSITORY, question, 2 * limit)

@@ -8,6 +8,7 @@ goes to the agent's own port, so that it differs only by the missing SYN from th
 from __future__ import annotations
 
 import socket
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoQuestion
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
+NOT_CHECKED = "not checked whether restored TCP connections pass"
 _CODE = "restored-flows"
 _NODES = 4
 """How many nodes are tested. A few are enough, because a cluster has one kind of network."""
@@ -28,15 +30,18 @@ _FIX = (
 )
 
 
-def check_flows(cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2) -> list[Finding]:
+def check_flows(
+    cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2, nodes: Sequence[str] = ()
+) -> list[Finding]:
     """Test whether TCP connections without a SYN, as a restore makes them, reach a few of the cluster's
     nodes. Return findings for `doctor`; none if the cluster has no other node.
 
     :param limit: how long a node may take to echo a byte over such a connection.
+    :param nodes: choose among these only.
     """
     try:
         cluster = Cluster.load(cluster_file)
-        with cluster.connect(list(cluster.nodes)[:_NODES]) as clients:
+        with cluster.connect(list(nodes or cluster.nodes)[:_NODES]) as clients:
             probes = {node: partial(_probe, client, limit) for node, client in clients.items()}
             answers = ask_all(probes, only_reads=True)
     except CwError as error:
@@ -48,7 +53,7 @@ def check_flows(cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2) -> list
 
 
 def _not_checked(why: str) -> Finding:
-    return Finding(_CODE, Severity.OK, f"not checked whether restored TCP connections pass: {why}")
+    return Finding(_CODE, Severity.OK, f"{NOT_CHECKED}: {why}")
 
 
 def _probe(client: AgentClient, limit: timedelta) -> Finding | None:

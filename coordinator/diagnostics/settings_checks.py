@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
+from datetime import timedelta
 
 from cw_snapshot.coordinator.input_files import first_errors
 from cw_snapshot.coordinator.open_repository import open_repository, repository_name
@@ -28,11 +30,17 @@ def check_repository(settings: Settings) -> Finding:
     return Finding("repository", Severity.OK, f"repository {name} can be opened")
 
 
-def check_cluster(settings: Settings) -> list[Finding]:
-    """Read the configured cluster file. As root, also check its nodes, and the network to them."""
+def check_cluster(
+    settings: Settings, nodes: Sequence[str] = (), limit: timedelta | None = None
+) -> list[Finding]:
+    """Read the configured cluster file. As root, also check its nodes, and the network to them.
+
+    :param nodes: check only these.
+    :param limit: how long a node may take for an answer, if not as long as usual.
+    """
     if settings.cluster is None:
         return []
-    from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+    from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster  # gRPC is slow to import
     from cw_snapshot.coordinator.diagnostics.cluster_checks import check_nodes
     from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
     from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -54,8 +62,9 @@ def check_cluster(settings: Settings) -> list[Finding]:
         if all(one.severity is not Severity.REFUSAL for one in store):  # or they would repeat it
             findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listed.problems]
         out_of_service = [one.node for one in listed.nodes if one.off or one.drained]
-        findings += check_nodes(cluster, settings.repository, out_of_service)
-        findings += check_flows(settings.cluster)
+        chosen = cluster.only(nodes or cluster.nodes)
+        findings += check_nodes(chosen, settings.repository, out_of_service, limit or CALL_TIMEOUT)
+        findings += check_flows(settings.cluster, nodes=nodes)
     return findings
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.messages import probes, same_step, topics
-from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, PORTS, REPOSITORY
+from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, MACHINE, PORTS, REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, CONTAINER_FLOW
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
@@ -111,6 +111,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
             REPOSITORY: REPOSITORY.answered_by(checkup.repository),
         }
         return checks[topic]
+    if topic == MACHINE:
+        from cw_snapshot.coordinator.node.monitoring import machine_checkup
+
+        return MACHINE.answered_by(machine_checkup.answer)
     if topic in (topics.FLOW_ECHO, CONTAINER_FLOW):
         from cw_snapshot.coordinator.node.monitoring import flow_probe
 

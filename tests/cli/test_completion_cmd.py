@@ -52,7 +52,7 @@ def test_what_is_offered(snapshot: str, tmp_path: Path, monkeypatch: pytest.Monk
         "run -- python --j": ["FILES"],
         "lab up --nodes ": [],
         "rm-job done ": ["done", "llama"],
-        "network ": ["test", "disable", "enable", "plugin-path"],
+        "network ": ["test", "probe", "audit", "disable", "enable", "plugin-path"],
         "recover j --cluster /nowhere --spares ": [],
         "recover j --spares ": ["m2", "n1"],
         "undo ": [],

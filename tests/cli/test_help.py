@@ -16,7 +16,7 @@ GROUPS = {
     "policy": list(POLICY_COMMANDS),
     "cluster": list(CLUSTER_COMMANDS),
     "lab": ["up", "status", "down", "cut", "degrade", "reconnect"],
-    "network": ["test", "probe", "plugin-path"],
+    "network": ["test", "probe", "audit", "plugin-path"],
     "weights": ["follow"],
 }
 NAMES = [[name] for name in COMMANDS if name not in GROUPS]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import Topic
 
@@ -60,6 +60,16 @@ class RepositoryAnswer(TypedDict):
     """Why the node can't write to it; empty if it can."""
 
 
+class MachineQuestion(TypedDict):
+    seconds: float
+
+
+class MachineAnswer(TypedDict):
+    findings: list[dict[str, Any]]
+    """Of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
+
+
 CHECKUP: Topic[CheckupQuestion, CheckupAnswer] = Topic("checkup")
+MACHINE: Topic[MachineQuestion, MachineAnswer] = Topic("machine")
 PORTS: Topic[PortsQuestion, PortsAnswer] = Topic("ports")
 REPOSITORY: Topic[RepositoryQuestion, RepositoryAnswer] = Topic("repository")

@@ -1,0 +1,97 @@
+"""`cw-snapshot network audit`: check a cluster's machines and network before it is handed over."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import parse_seconds
+from cw_snapshot.cli.network_probe_cmd import NICS, choose_dscp, dscp_option
+from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.errors import ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.fabric.audit import NetworkAudit
+
+_MEANINGS = {
+    ExitCode.OK: "everything was checked, and is fine",
+    ExitCode.REFUSED: "it does not fit into --within, no chosen NICs are connected, or the page exists",
+    ExitCode.NOT_FOUND: "no such node",
+    ExitCode.WARNINGS: "there are warnings, or something could not be checked",
+    ExitCode.FAILURES: "a check has failed, such as for a faulty link or a silent agent",
+}
+
+
+@command("audit", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@settings_options("repository", "cluster")
+@click.option("--nodes", type=NodeNames(), help="The nodes to audit (all of the cluster).")
+@click.option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax ({NICS}).")
+@dscp_option
+@click.option(
+    "--within",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="5m",
+    help="The most time that the audit may take (5m).",
+)
+@click.option("--output", metavar="PAGE", help="Also write the report as a page, to this file or folder.")
+@click.option("--force", is_flag=True, help="Replace the page if it exists.")
+def audit_command(
+    context: CommandContext,
+    nodes: list[str] | None,
+    nics: str,
+    dscp: int | None,
+    within: float,
+    output: str | None,
+    force: bool,
+) -> int:
+    """Check a cluster's machines and network before it is handed over, and make one report.
+
+    It runs doctor's checks on every node, and compares the MTU, speed, driver and firmware of the NICs. Then
+    it probes the idle network, and tests the bandwidth between all pairs of NICs while the probes go on.
+    That saturates the links, so no job should run.
+
+    \b
+    cw-snapshot network audit --nics eth --output audit.html
+    """
+    began = time.monotonic()
+    from cw_snapshot.cli.doctor_cmd import exit_code
+    from cw_snapshot.cli.status_page.audit_page import render
+    from cw_snapshot.cli.status_page_cmd import output_file
+    from cw_snapshot.coordinator.fabric.audit import NetworkAuditor
+    from cw_snapshot.coordinator.inspect.report_bundle import write_private
+
+    everybody = list(context.cluster().nodes)
+    if len(chosen := nodes or everybody) < 2:
+        raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks one")
+    page = None if output is None else output_file(output, "cw-snapshot-audit.html", force=force)
+    if output is not None and not (page and page.parent.is_dir()):
+        raise UsageError(what=f"--output must name a file in a folder that exists, not {output}")
+    with interruptible():
+        found = NetworkAuditor(context.settings, chosen, nics, choose_dscp(dscp), began, within, note).run()
+    code = exit_code(found.all_findings)
+    if not context.json:  # first, so that a page that can't be written does not cost the report
+        _print(found)
+    if page:
+        write_private(render(found), page, force=force)
+        note(f"the page is {page}, for root alone")
+    document = found.to_json() | {"page": page and str(page), "exit_code": int(code)}
+    context.emit("network-audit", document, lambda: None)
+    return int(code)
+
+
+def _print(found: NetworkAudit) -> None:
+    from cw_snapshot.cli.doctor_cmd import print_findings
+    from cw_snapshot.cli.status_page.audit_page import TITLES, headline
+
+    for part, findings in found.findings.items():
+        click.echo(TITLES[part])
+        print_findings(findings)
+        click.echo()
+    click.echo(
+        f"{headline(found)}: {len(found.nodes):,} nodes, {len(found.nics):,} NICs, {found.seconds:.0f} s"
+    )

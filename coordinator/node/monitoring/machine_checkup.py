@@ -1,0 +1,45 @@
+"""Run `doctor`'s checks of this machine for `network audit`.
+
+They run in a child process, because they load the libraries of GPU and RDMA drivers, which can hang or crash.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+from cw_snapshot.coordinator.protocol.messages.checkup import MachineAnswer, MachineQuestion
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
+
+_PROGRAM = """
+import json
+from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
+print("\\n" + json.dumps([finding.to_json() for finding in all_checks()]))
+"""
+"""The answer is its last line: a driver may print too."""
+
+
+class MachineChecksError(CwError):
+    """The checks of the machine have not finished: {why}.
+
+    Fix: run `cw-snapshot doctor` on the node, or allow more time with --within.
+    """
+
+    code = "machine-checks-failed"
+    exit_code = ExitCode.ABORTED
+
+
+def answer(_node: str, _settings: Settings, question: MachineQuestion) -> MachineAnswer:
+    command, seconds = [sys.executable, "-I", "-c", _PROGRAM], question["seconds"]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise MachineChecksError(why=f"they take longer than {seconds:g} s") from None
+    if done.returncode:
+        last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise MachineChecksError(why=last or f"status {done.returncode}")
+    return {"findings": json.loads(done.stdout.splitlines()[-1])}
