@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.native import tool
 
 FOLDER = Path("/run/cw-snapshot/labs")
 SCHEMA = "cw-snapshot/lab/1"
+_ROUTERS = "routers.json"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _KILL_TIMEOUT = timedelta(seconds=20)
 
@@ -325,8 +326,9 @@ def _remove(name: str) -> None:
 def _write(plan: LabTopology) -> None:
     folder = FOLDER / plan.name
     temporary = folder / "lab.json.new"
-    # Earlier releases know no routers, and can read a flat lab's record only without them.
-    record = {key: value for key, value in asdict(plan).items() if value}
+    # In a file of their own: earlier releases read every lab's record, and fail at an unknown field.
+    record = asdict(plan)
+    (folder / _ROUTERS).write_text(json.dumps({key: record.pop(key) for key in ("leaves", "spines")}) + "\n")
     temporary.write_text(json.dumps({"schema": SCHEMA, **record}, indent=1) + "\n")
     temporary.replace(folder / "lab.json")
 
@@ -338,6 +340,8 @@ def _read(name: str) -> Lab | None:
     with suppress(OSError, ValueError):
         record: dict[str, Any] = json.loads((FOLDER / name / "lab.json").read_text())
         if record.pop("schema", None) == SCHEMA:
+            with suppress(FileNotFoundError):
+                record |= json.loads((FOLDER / name / _ROUTERS).read_text())
             return Lab(LabTopology(**record), FOLDER / name)
     return None
 

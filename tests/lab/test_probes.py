@@ -52,6 +52,9 @@ def run(name: str, tmp_path: Path) -> Command:
 def lab(name: str, run: Command) -> Lab:
     code, text = run("lab up --leaves 3 --spines 2 --nodes 6")
     assert code == 0 and "leaf3  n5 n6  spine1 spine2" in text, text
+    # Earlier releases on this machine read it.
+    record = json.loads((labs.FOLDER / name / "lab.json").read_text())
+    assert list(record) == ["schema", "name", "nodes", "nics", "block"]
     return labs.find(name)
 
 
