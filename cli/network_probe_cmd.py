@@ -150,7 +150,7 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     for doubt in verdict.doubts:
         lines.append(f"unsure: {doubt.evidence}")
         lines += [f"  candidates: {_listed(doubt.candidates)}"] * bool(doubt.candidates)
-    lines += [f"faulty link {_named(fault.link)}: {fault.evidence}" for fault in verdict.faults]
+    lines += [f"faulty link {fault.link.with_port}: {fault.evidence}" for fault in verdict.faults]
     if verdict.state == "clear":
         lines.append(
             f"the network is clear: {verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in "
@@ -160,9 +160,5 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     return [printable(truncate(line, 400)) for line in lines]
 
 
-def _named(link: FabricLink) -> str:
-    return f"{link} (port {link.port})" if link.port and link.port != link.target else str(link)
-
-
 def _listed(links: list[FabricLink]) -> str:
-    return ", ".join(map(_named, links[:_SHOWN])) + ", …" * (len(links) > _SHOWN)
+    return ", ".join(link.with_port for link in links[:_SHOWN]) + ", …" * (len(links) > _SHOWN)

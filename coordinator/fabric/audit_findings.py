@@ -100,9 +100,7 @@ def _listed(texts: Sequence[str], separator: str = ", ") -> str:
 
 
 def _links(links: Sequence[FabricLink]) -> str:
-    return _listed(
-        [f"{one} (port {one.port})" if one.port not in (None, one.target) else str(one) for one in links]
-    )
+    return _listed([one.with_port for one in links])
 
 
 def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
@@ -139,7 +137,7 @@ def _doubts_or_clear(verdict: NetworkVerdict, clear: str) -> Iterator[Finding]:
         yield Finding("unsure", Severity.WARNING, f"unsure: {doubt.evidence}", candidates)
     if verdict.state == "clear":
         seen = (
-            f"{verdict.seen} of {verdict.seen + len(verdict.unknown)} links seen in {verdict.seconds:.0f} s"
+            f"{verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in {verdict.seconds:.0f} s"
         )
         yield Finding("clear", Severity.OK, f"{clear}: {seen}; loss under {100 * verdict.loss_bound:.2g} %")
 

@@ -48,6 +48,10 @@ class FabricLink:
     def __str__(self) -> str:
         return f"{self.source} -> {self.target}"
 
+    @property
+    def with_port(self) -> str:
+        return str(self) if self.port in (None, self.target) else f"{self} (port {self.port})"
+
 
 @dataclass(frozen=True, slots=True)
 class FabricFault:
