@@ -164,6 +164,8 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
         fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, node, nic), cut=False)
     else:
         network.repair(lab.plan, lab.node(node), nic)
+        if leaf := lab.node(node).leaf:
+            fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, f"{node}:{nic}", leaf), cut=False)
     document = {"lab": name, "node": node, "nic": nic, "link": network.LinkState.UP.value}
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.LinkState.UP}"))
 
@@ -174,7 +176,7 @@ def _parse_percent(text: str) -> float:
     return float(text.strip(" %")) / 100
 
 
-@command("degrade", ExitCode.NOT_FOUND)
+@command("degrade", ExitCode.NOT_FOUND, meanings={ExitCode.NOT_FOUND: "no such lab or link"})
 @settings_options()
 @_lab_option
 @click.option(

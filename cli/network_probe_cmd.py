@@ -26,7 +26,7 @@ _SHORTEST, _LONGEST, _SHOWN = 3, 3600, 5
 _MEANINGS = {
     ExitCode.OK: "the network is clear",
     ExitCode.REFUSED: "the nodes have no NICs that could probe each other",
-    ExitCode.ABORTED: "fewer than two agents answer; with --off, one could not be told",
+    ExitCode.ABORTED: "interrupted, or fewer than two agents answer; with --off, one could not be told",
     ExitCode.NOT_FOUND: "no such node",
     ExitCode.WARNINGS: "unsure; with --always, a node or NIC is left out",
     ExitCode.FAILURES: "a link is faulty",
@@ -36,7 +36,7 @@ dscp_option = click.option(
     "--dscp",
     type=click.IntRange(0, 63),
     metavar="N",
-    help="The job's DSCP, so that probes share its queues (from NCCL_IB_TC, or 0).",
+    help="The job's DSCP, so that probes share its queues (a quarter of NCCL_IB_TC, or 0).",
 )
 
 
@@ -53,9 +53,16 @@ def choose_dscp(given: int | None) -> int:
 @command("probe", *list(_MEANINGS)[1:], meanings=_MEANINGS)
 @settings_options("cluster")
 @click.option("--nodes", type=NodeNames(), help="The nodes to probe between (all of the cluster).")
-@click.option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to probe, in NCCL's syntax ({NICS}).")
 @click.option(
-    "--for", "seconds", type=parse_seconds, metavar="DURATION", default="30s", help="How long to probe (30s)."
+    "--nics", metavar="NAMES", default=NICS, help=f"The NICs to probe, in NCCL's syntax (all but {NICS[1:]})."
+)
+@click.option(
+    "--for",
+    "seconds",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="30s",
+    help="How long to probe, 3s to 1h (30s).",
 )
 @dscp_option
 @click.option("--always", is_flag=True, help="Tell the agents to probe from now on, and end.")
@@ -89,7 +96,9 @@ def probe_command(
         if source(name) is ParameterSource.COMMANDLINE
     }
     if (off and given) or (always and "seconds" in given):
-        raise UsageError(what="--off takes no other option, and --always no --for")
+        raise UsageError(
+            what="--off takes no other option" if off else "--always has no end: leave out --for"
+        )
     if not _SHORTEST <= seconds <= _LONGEST:
         raise UsageError(what=f"--for must be {_SHORTEST}s to 1h; to probe for longer, give --always")
     everybody = list(context.cluster().nodes)
@@ -98,7 +107,11 @@ def probe_command(
         for error in errors.values():
             note(f"warning: it may still probe. {error.message}")
         document = {"always": False, "left_out": {node: error.message for node, error in errors.items()}}
-        context.emit("network-probe-always", document, lambda: click.echo("probing is off"))
+        context.emit(
+            "network-probe-always",
+            document,
+            lambda: click.echo("probing is off" + " on the other nodes" * bool(errors)),
+        )
         return int(ExitCode.ABORTED if errors else ExitCode.OK)
     if len(chosen := list(dict.fromkeys(nodes or everybody))) < 2:
         raise UsageError(what="probes need at least two nodes: give --nodes A,B")
@@ -117,6 +130,8 @@ def probe_command(
         interruptible(),
         run.probing(context.settings, chosen, nics, choose_dscp(dscp), seconds, tell) as probes,
     ):
+        for text in probes.notes:
+            note(f"warning: {text}")
         time.sleep(seconds)
         verdict = probes.verdict(required=chosen)
     lines = [*delay_lines(verdict), *verdict_lines(verdict)]
@@ -142,10 +157,15 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
         f"no routes in {network}, so only its NICs can be named: {why}"
         for network, why in verdict.untraced.items()
     ]
-    lines += [f"left out: {name}: {why}" for name, why in list(verdict.silent.items())[:_SHOWN]]
+    lines += [
+        f"left out: {name}: {why}"
+        for name, why in list(verdict.silent.items())[:_SHOWN]
+        if not any(one.evidence.startswith(f"{name} is") for one in verdict.doubts)
+    ]
     if verdict.unknown:
         lines.append(
-            f"unknown: {verdict.unknown_count} links with too few probes: {_listed(verdict.unknown)}"
+            f"unknown, since few flows or none cross them (are they up, and in the routes?): "
+            f"{_listed(verdict.unknown)}"
         )
     for doubt in verdict.doubts:
         lines.append(f"unsure: {doubt.evidence}")

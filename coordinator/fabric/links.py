@@ -46,9 +46,9 @@ class LinkTable:
     ports: Integers
     """The address at which a link enters its switch, as a position in the readings' addresses, or -1."""
     paths: Integers
-    """For each flow its links, padded with -1. A flow whose route is in doubt has none."""
+    """For each flow its links, padded with -1. One to or from a NIC without a carrier has none."""
     pathless: Flags
-    """Which flows those are."""
+    """The other flows that have none: their route is in doubt."""
     unused: list[str]
     """The addresses of the cluster file's switches that no flow enters by."""
     untraced: Mapping[str, str]
@@ -65,6 +65,9 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     whole = (flows.hops >= 0) & (prefix >= flows.hops)
     untraced, hidden = _untraced(flows, whole)
     usable = hidden | (~flows.moved & ~flows.varying & (whole | (flows.hops < 0)))
+    carrier = np.array([nic.carrier for nic in flows.nics], np.bool_)
+    connected = carrier[flows.source] & carrier[flows.target]
+    pathless, usable = connected & ~usable, connected & usable
     length = np.where(whole, flows.hops, prefix) * (usable & ~hidden)
     routes = np.where(np.arange(MAX_HOPS) < length[:, None], flows.routes, -1)
     built = _Builder(flows, switches, routes, length)
@@ -76,7 +79,15 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
     unused, paths = [one for one in switches if one not in crossed], paths[:, (paths >= 0).any(axis=0)]
     return LinkTable(
-        built.names, built.tiers(), ends, kinds, ports, np.ascontiguousarray(paths), ~usable, unused, untraced
+        built.names,
+        built.tiers(),
+        ends,
+        kinds,
+        ports,
+        np.ascontiguousarray(paths),
+        pathless,
+        unused,
+        untraced,
     )
 
 

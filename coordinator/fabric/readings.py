@@ -23,6 +23,7 @@ class ProbedNic(NamedTuple):
     name: str
     address: str
     network: str
+    carrier: bool = True
 
     def __str__(self) -> str:
         return f"{self.node}:{self.name}"
@@ -99,7 +100,9 @@ def join_readings(
     addresses, routes = _routes(answers)
     lost = theirs("lost")
     return FlowReadings(
-        nics=[ProbedNic(node, nic["name"], nic["address"], nic["network"]) for node, nic in nics],
+        nics=[
+            ProbedNic(node, nic["name"], nic["address"], nic["network"], nic["carrier"]) for node, nic in nics
+        ],
         addresses=addresses,
         ids=ids[kept],
         source=source,

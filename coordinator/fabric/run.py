@@ -58,7 +58,7 @@ _DNS_SECONDS = 0.5
 class NothingToProbeError(CwError):
     """Fewer than two of these nodes have a chosen NIC of the same name or subnet.
 
-    Fix: check --nodes and --nics.
+    Fix: check --nodes and --nics, which takes the names of IP interfaces.
     """
 
     code = "nothing-to-probe"
@@ -74,6 +74,8 @@ class ProbeRun:
     file: ClusterFile
     left_out: dict[str, str] = field(default_factory=dict)
     """Why nodes and NICs were not started."""
+    notes: list[str] = field(default_factory=list)
+    """What the probes can't show, but should be known."""
 
     def start(self, choice: str, dscp: int, seconds: float) -> str:
         """Plan the flows of the chosen NICs, start them, and return a line that says what runs.
@@ -88,7 +90,8 @@ class ProbeRun:
             if matches_ifname(choice, nic["name"])
         }
         if not (networks := routed_networks(list(mtus))):
-            raise NothingToProbeError()
+            names = sorted({nic["name"] for answer in facts.values() for nic in answer["nics"]})
+            raise NothingToProbeError(evidence=[f"the nodes have {', '.join(names[:20])}"])
         own: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
         for nic in (nic for members in networks.values() for nic in members):
             own[nic.node][nic.name] = nic
@@ -111,6 +114,10 @@ class ProbeRun:
             for node, nics in plans.items()
         }
         nics = [nic for node in self._set_up(probes.PROBE_START, starts) for nic in plans[node]]
+        odd = [name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1]
+        self.notes += [
+            f"the MTUs in {name} differ, and probes take the smaller: see `network audit`" for name in odd
+        ]
         return f"{len(nics)} NICs probe over {sum(len(nic['flows']) for nic in nics):,} flows"
 
     def verdict(

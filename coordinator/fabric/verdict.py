@@ -24,6 +24,8 @@ LEAST_PROBES = 300
 MAX_CANDIDATES, MAX_DRAWN, MAX_UNKNOWN = 8, 600, 1000
 _USUAL_LOSS, _USUAL_LATE = 1e-5, 0.02
 """What a healthy link may have. A host that is busy stamps some probes late."""
+_SEEN_SHARE = 0.99
+"""Of the links that flows cross, for "clear". In a large fabric, some route has always just changed."""
 _SLOW_SHARE = 0.75
 _LATE = f"over {LATE_NANOSECONDS / 1e6:g} ms"
 
@@ -173,6 +175,11 @@ class FabricJudge:
         flows, table, count = self.flows, self.table, len(self.table.kinds)
         faults, doubts, marks, suspect_flows = [], [], dict[int, bool](), []
         affected: dict[FabricLink, set[str]] = {}
+        for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
+            faults.append(
+                FabricFault(self._link(nic, self.look_up), "loss", 1.0, "the NIC is down, or has no carrier")
+            )
+            marks |= {nic: True, len(flows.nics) + nic: True}
         for symptom in symptoms:
             probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
             floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
@@ -204,12 +211,18 @@ class FabricJudge:
             doubts += self._standing_queues(marks)
         probes_of, lost = (link_totals(table.paths, values, count) for values in (flows.sent, flows.lost))
         seen = probes_of >= LEAST_PROBES
-        unseen = np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP))
+        unseen = np.setdiff1d(
+            np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*marks], np.int64)
+        )
         of_nics = {
             one: flows.nics[one % len(flows.nics)].node
             for one in unseen[unseen < 2 * len(flows.nics)].tolist()
         }
-        doubts += self._gaps(of_nics, any_seen=bool(seen.any()), queues="queue" in symptoms)
+        doubts += self._gaps(
+            of_nics,
+            enough=bool(seen.sum() > _SEEN_SHARE * (seen.sum() + len(unseen))),
+            queues="queue" in symptoms,
+        )
         unknown = [self._link(one) for one in unseen[:MAX_UNKNOWN].tolist()]
         unknown += [
             FabricLink(UNSEEN, self.switches[one], "switches", one)
@@ -290,15 +303,13 @@ class FabricJudge:
                     [self._link(one, self.look_up) for one in links],
                 )
 
-    def _gaps(self, unseen: Mapping[int, str], *, any_seen: bool, queues: bool) -> Iterator[FabricDoubt]:
+    def _gaps(self, unseen: Mapping[int, str], *, enough: bool, queues: bool) -> Iterator[FabricDoubt]:
         """Yield what should have been seen, and was not."""
         required, flows = set(self.required), self.flows
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
             yield FabricDoubt(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
-        if (
-            few := [link for link, node in unseen.items() if node in required or not required]
-        ) or not any_seen:
+        if (few := [link for link, node in unseen.items() if node in required or not required]) or not enough:
             yield FabricDoubt(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",
                 list(map(self._link, few[:MAX_CANDIDATES])),

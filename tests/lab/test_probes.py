@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.coordinator.fabric.run import always_on_verdict, probing, turn_on
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.lab import agents, fabric, labs, namespaces
+from cw_snapshot.lab import agents, fabric, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
 from tests.engine import eventually
 
@@ -75,7 +75,7 @@ def test_it_names_the_faulty_links_and_no_other(lab: Lab, run: Command) -> None:
     losses = {("spine2", "leaf1", "loss"), ("leaf2", "?", "loss")}
     assert code == 21 and {one for one in faults if one[2] == "loss"} == losses, text
     assert ("n5:eth0", "leaf3", "queue") in faults
-    for link in ("spine2 leaf1", "spine1 leaf2", "n5 leaf3"):
+    for link in ("spine2 leaf1", "spine1 leaf2", "n5 eth0"):
         assert run(f"lab reconnect {link}")[0] == 0
     assert not fabric.faults(lab.folder) and not namespaces.processes([lab.plan.switch])
     # A loaded machine may have queues of its own for a moment.
@@ -118,6 +118,13 @@ def test_dead_agents_and_moved_routes_are_not_blamed(lab: Lab, tmp_path: Path) -
         faults = [fault for fault in probes.verdict().faults if fault.symptom == "loss"]
         assert {names[fault.link.port] for fault in faults} == {"leaf2", "spine2"}
         assert all("compare the MTUs" in fault.evidence for fault in faults)
+        network.cut(lab.plan, lab.node("n5"), "eth0", silent=False)
+        pulled = eventually(
+            "it has no carrier",
+            lambda: [one for one in probes.verdict().faults if "carrier" in one.evidence],
+            30,
+        )
+        assert [fault.link.source for fault in pulled] == ["n5:eth0"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ formats).
 
 from __future__ import annotations
 
+import fcntl
 import secrets
 import socket
 import struct
@@ -23,6 +24,7 @@ FULL_EVERY = 8
 
 _RECEIVE_BUFFER = 4 << 20
 _SO_RCVBUFFORCE, _SO_TIMESTAMPING, _IP_FREEBIND = 33, 37, 15
+_SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40
 _RX_SOFTWARE, _SOFTWARE, _TSONLY = 1 << 3, 1 << 4, 1 << 11
 _PMTUDISC_PROBE = 3
 """Never fragment, and ignore what routers say of the path's MTU: a link with a small one must lose probes."""
@@ -68,6 +70,14 @@ class ProberReport(NamedTuple):
     """For each NIC, how many packets its socket had no room for, since the start."""
     arrivals: list[Arrival]
     """Since the last report."""
+
+
+def has_carrier(nic: str) -> bool:
+    """Return whether the NIC exists, is up and has a link."""
+    with suppress(OSError), socket.socket() as handle:
+        answer = fcntl.ioctl(handle, _SIOCGIFFLAGS, struct.pack("16s24x", nic.encode()))
+        return bool(struct.unpack_from("H", answer, 16)[0] & _IFF_RUNNING)
+    return False
 
 
 def _family(address: str) -> _Family:

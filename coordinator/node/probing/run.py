@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.coordinator.node.probing.counting import COUNTS, NicCounter
-from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport
+from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport, has_carrier
 from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ABSENT,
@@ -232,7 +232,14 @@ class NodeProbeRun:
             steady = self._reported_at - disturbed > _STEADY_SECONDS
             number, name, address, network = nic["number"], nic["name"], nic["address"], nic["network"]
             answer["nics"].append(
-                NicReadingJson(number=number, name=name, address=address, network=network, steady=steady)
+                NicReadingJson(
+                    number=number,
+                    name=name,
+                    address=address,
+                    network=network,
+                    carrier=has_carrier(name),
+                    steady=steady,
+                )
             )
             answer["lines"] += [(peer, number, *line) for peer, line in counter.lines().items()]
         answer["flows"] |= {

@@ -85,6 +85,7 @@ class NicReadingJson(TypedDict):
     name: str
     address: str
     network: str
+    carrier: bool
     steady: bool
     """Whether its socket has dropped nothing for some seconds, so that a silent flow is the network's fault.
     """

@@ -80,7 +80,7 @@ class FatTree:
         return {
             "plan": "",
             "seconds": 1.0,
-            "nics": [nic | {"steady": True} for nic in nics],
+            "nics": [nic | {"steady": True, "carrier": True} for nic in nics],
             "flows": {name: [value] * len(ids) for name, value in columns.items()}
             | {"id": ids, "nic": [nic for nic, _ in flows], "peer": [flow["peer"] for _, flow in flows]}
             | {"hops": [len(self.routes[one ^ 1]) for one in ids]},

@@ -103,6 +103,13 @@ def test_a_fabric_that_loses_everywhere_is_neither_clear_nor_blamed_on_one_link(
     assert (verdicts[-1].state, verdicts[-1].exit_code) == ("unsure", 20)
 
 
+def test_links_on_the_routes_need_enough_probes_too():
+    tree = FatTree(3)
+    verdicts = [judge.verdict() for judge in islice(tree.second_by_second(tree.judge(), {}), 30)]
+    assert any(not one.unseen_nodes and one.unknown_count > 2 for one in verdicts)
+    assert all(one.state == "unsure" for one in verdicts if one.unknown_count > 2)
+
+
 def test_a_firewall_is_not_a_link():
     tree = FatTree(2)
     change(tree, tree.routes, hops=-1, highest=0, expected=0, timed=0)
