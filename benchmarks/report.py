@@ -52,7 +52,7 @@ def against(
 
 def at_most(name: str, value: float, *, unit: str, most: float, notes: str = "") -> Row:
     """A row with an absolute goal."""
-    return Row(name, value, unit, goal=f"<= {most:g}", ok=value <= most, notes=notes)
+    return Row(name, value, unit, goal=f"<= {most:g}", ok=bool(value <= most), notes=notes)
 
 
 def machine() -> dict[str, Any]:

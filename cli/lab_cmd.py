@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
@@ -62,19 +63,20 @@ def lab_command() -> None:
     "--nic-count",
     "nics",
     formerly="--nics",
-    type=int,
+    default=2,
     help="NICs of each node: eth0, eth1, … (2; 1 with --leaves).",
 )
 @click.option("--leaves", default=0, help="Join the nodes by so many leaf routers: leaf1, leaf2, …")
 @click.option("--spines", default=0, help="Join the leaves by so many spines, with ECMP: spine1, spine2, …")
 @click.option("--etcd", is_flag=True, help="Keep the cluster's state in a real etcd: etcd1, etcd2, etcd3.")
 def up_command(
-    context: CommandContext, name: str, nodes: int, nics: int | None, leaves: int, spines: int, etcd: bool
+    context: CommandContext, name: str, nodes: int, nics: int, leaves: int, spines: int, etcd: bool
 ) -> None:
     """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
+    if leaves and click.get_current_context().get_parameter_source("nics") is ParameterSource.DEFAULT:
+        nics = 1
     with callers_core_limit():  # agents pass it on to jobs
-        nics = (1 if leaves else 2) if nics is None else nics
         lab, made = labs.up(name, nodes, nics, etcd=etcd, leaves=leaves, spines=spines)
     document = {**_describe(lab), "made": made}
 

@@ -24,5 +24,6 @@ if __name__ == "__main__":
         own = random_pages(60, seed * 1000 + number) + text_pages(60, seed * 1000 + number)
         made = take(repository, {"rank-0": [(0, common + own)], "rank-1": [(1 << 40, own + common)]})
         print(made.snapshot, flush=True)
-        if number % 2 == 0:
+        # A prune may outlast the time until the kill, so every other child takes a second snapshot first.
+        if (number + seed) % 2 == 0:
             prune(repository, PruneOptions(grace=timedelta(), alone=True, most_unused=0), sizes=SMALL_SIZES)
