@@ -6,13 +6,14 @@ import re
 from dataclasses import fields
 from pathlib import Path
 
-from cw_snapshot.cli import policy_page, user_service
+from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
 from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator import input_files, slurm_allocation, strict_yaml
 from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
 from cw_snapshot.coordinator.cluster_store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.node.operations import upload
 from cw_snapshot.coordinator.protocol import acceptor
+from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
 from cw_snapshot.coordinator.records.index.entries import RECENT
 from cw_snapshot.coordinator.records.jobs import local
@@ -78,6 +79,12 @@ def test_the_page_has_the_values_of_the_code() -> None:
             upload._MEMORY_PER_UPLOAD,
         ],
         "trees that share new data in a take": [GROUP_SIZE],
+        "small files that are published with weights": [
+            in_c("api/cw_snapshot/torch/_publisher.py", "MAX_FILES_SIZE") << 20
+        ],
+        "time of `network probe`": [network_probe_cmd._SHORTEST, network_probe_cmd._LONGEST],
+        "time that probes look back": [probes.HISTORY_SECONDS],
+        "routers on a traced route": [probes.MAX_HOPS],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "copies of libraries": [defaults.library_copies],
