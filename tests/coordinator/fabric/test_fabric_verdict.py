@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
 from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.fabric.readings import DelayLines, join_readings
+from cw_snapshot.coordinator.fabric.run import _name_in_dns
 from tests.coordinator.fabric.fat_tree import FatTree
 
 SPINE = ("agg0.1", "leaf2")
@@ -108,6 +109,15 @@ def test_links_on_the_routes_need_enough_probes_too():
     verdicts = [judge.verdict() for judge in islice(tree.second_by_second(tree.judge(), {}), 30)]
     assert any(not one.unseen_nodes and one.unknown_count > 2 for one in verdicts)
     assert all(one.state == "unsure" for one in verdicts if one.unknown_count > 2)
+
+
+def test_switches_without_names_get_those_in_dns(monkeypatch):
+    tree = FatTree(3, named=False)
+    known = {address: f"{switch}.example" for (_, switch), address in tree.addresses.items()}
+    monkeypatch.setattr("socket.gethostbyaddr", lambda address: (known[address], [], []))
+    verdict = after(tree, 60, {SPINE: 0.05, ("leaf7", "n00021:eth0"): 0.05}, tree.judge(look_up=_name_in_dns))
+    named = {str(fault.link) for fault in verdict.faults}
+    assert named == {"agg0.1.example -> leaf2.example", "leaf7.example -> n00021:eth0"}
 
 
 def test_a_firewall_is_not_a_link():
