@@ -107,9 +107,13 @@ def faults(quick: bool) -> Iterator[Row]:
             "a queue of 1 ms", [find(10, {"queue_seconds": 0.001}, link) for link in every], 10
         )
         yield from timed_rows(
-            "two links", [find(15, {"loss": 0.01}, *some(2)) for _ in range(1 if quick else 8)], 15
+            "two links", [find(15, {"loss": 0.01}, *some(2)) for _ in range(1 if quick else 40)], 15
         )
         if not quick:
+            upward = [[one for one in links[16:] if one.source == leaf][:3] for leaf in plan.routers[:4]]
+            yield from timed_rows(
+                "three links up from a leaf", [find(30, {"loss": 0.01}, *three) for three in upward], 30
+            )
             between_switches = RANDOM.sample(links[16:], 3)
             yield from timed_rows(
                 "0.1 % loss", [find(120, {"loss": 0.001}, one) for one in between_switches], 120

@@ -5,7 +5,8 @@ late.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import reduce
 from itertools import count
 from typing import NamedTuple
 
@@ -18,7 +19,11 @@ MAX_SUSPECTS = 32
 _ENOUGH = 20.0
 """The log-likelihood ratio that names a link. Chance gives it to one of a billion healthy ones."""
 _MARGIN = 5.0
-"""By how much it must exceed what any other link gets from the same flows."""
+"""By how much it must beat any other link, and any set of links, that explains the same probes."""
+_COST = 3.0
+"""What each link of such a set must add to the ratio: faults are rare, so fewer links are likelier."""
+_CHANCE = 1.5
+"""The margin grows by this for each further link, since each gains a little by fitting its rate to chance."""
 _WORST = 3
 """So many links are left out of the usual rate, so that a second fault does not hide the first."""
 _Floats = NDArray[np.float64]
@@ -26,11 +31,13 @@ _Floats = NDArray[np.float64]
 
 class Suspect(NamedTuple):
     links: list[int]
-    """The link that explains these probes best, then those that do about as well."""
+    """The link that explains these probes best, then those that do about as well, alone or together."""
+    strong: bool
+    """Whether there is enough evidence of a fault."""
     certain: bool
-    """Whether it is the only one, and has enough evidence."""
+    """Whether it is on the first link."""
     flows: Flags
-    """Those that cross it, and no earlier suspect."""
+    """Those that it explains, and no earlier suspect."""
     probes: int
     bad: int
 
@@ -38,9 +45,32 @@ class Suspect(NamedTuple):
 class _Remainder(NamedTuple):
     """The flows that are not set aside, and each link's probes and bad probes among them."""
 
+    paths: Integers
+    probes: Integers
+    bad: Integers
     flows: Flags
     tried: _Floats
     failed: _Floats
+
+    @classmethod
+    def of(cls, paths: Integers, probes: Integers, bad: Integers, links: int) -> _Remainder:
+        totals = link_totals(paths, probes, links), link_totals(paths, bad, links)
+        return cls(paths, probes, bad, np.ones(len(paths), np.bool_), *totals)
+
+    def without(self, link: int) -> _Remainder:
+        gone = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
+        gone, flows = gone[self.flows[gone]], self.flows.copy()
+        flows[gone] = False
+        part = self.of(self.paths[gone], self.probes[gone], self.bad[gone], len(self.tried))
+        return self._replace(flows=flows, tried=self.tried - part.tried, failed=self.failed - part.failed)
+
+    def only(self, links: Integers) -> _Remainder:
+        """Return the part that concerns these links, which are numbered anew. It is quick to search."""
+        number = np.full(len(self.tried) + 1, -1)
+        number[links] = np.arange(len(links))
+        paths = number[self.paths]
+        own = self.flows & (paths >= 0).any(axis=1)
+        return self.of(paths[own], self.probes[own], self.bad[own], len(links))
 
     def scores(self, usual: float) -> _Floats:
         """Return how much likelier each link's count is at a rate of its own than at the usual one."""
@@ -49,6 +79,12 @@ class _Remainder(NamedTuple):
         own = np.minimum(failed / tried, 1 - 1e-9)
         scores[some] = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
         return scores
+
+
+class _Explanation(NamedTuple):
+    score: float
+    links: list[int]
+    unexplained: Flags
 
 
 def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
@@ -66,16 +102,7 @@ def find_suspects(
 
     :param floor: the share of bad probes that even a healthy link may have.
     """
-    everything = (link_totals(paths, probes, links), link_totals(paths, bad, links))
-    left, doubtful = _Remainder(np.ones(len(paths), np.bool_), *everything), max(8.0, math.log(links + 1) + 3)
-
-    def without(rest: _Remainder, link: int) -> _Remainder:
-        gone = np.flatnonzero(paths.ravel() == link) // paths.shape[1]
-        gone, flows = gone[rest.flows[gone]], rest.flows.copy()
-        flows[gone] = False
-        tried, failed = (link_totals(paths[gone], values[gone], links) for values in (probes, bad))
-        return _Remainder(flows, rest.tried - tried, rest.failed - failed)
-
+    left, doubtful = _Remainder.of(paths, probes, bad, links), max(8.0, math.log(links + 1) + 3)
     for found in count():
         if left.scores(floor).max(initial=0) < doubtful:
             return
@@ -83,18 +110,72 @@ def find_suspects(
         rest = left
         for _ in range(_WORST):
             if (scores := rest.scores(floor)).max() >= doubtful:
-                rest = without(rest, int(scores.argmax()))
+                rest = rest.without(int(scores.argmax()))
         others = rest if rest.tried.any() else left
         share = others.failed.sum() / others.tried.sum()
         usual = min(0.5, max(floor, 2 * share))
         strong = found < MAX_SUSPECTS and bool(share < 0.5 and left.scores(usual).max() >= _ENOUGH)
         before = left.scores(rate := usual if strong else floor)
-        rest = without(left, best := int(before.argmax()))
-        explained, flows = before - rest.scores(rate), left.flows & ~rest.flows
+        best, together, instead = _best_link(left, rate) if strong else (int(before.argmax()), [], [])
+        rest = left.without(best)
+        explained = before - rest.scores(rate)
         rivals = np.flatnonzero(explained > before[best] - _MARGIN)
-        ranked, left = rivals[np.argsort(-explained[rivals], kind="stable")].tolist(), rest
-        yield Suspect(
-            ranked, strong and len(ranked) == 1, flows, int(probes[flows].sum()), int(bad[flows].sum())
-        )
+        alone = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
+        ranked = [*dict.fromkeys([best, *alone, *together, *instead])]
+        certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
+        rest = reduce(_Remainder.without, together, rest)
+        flows, left = left.flows & ~rest.flows, rest
+        yield Suspect(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
         if not strong:
             return
+
+
+def _best_link(left: _Remainder, usual: float) -> tuple[int, list[int], list[int]]:
+    """Return the first link of the best explanation. If one without that link is about as good, return also
+    the links that only the best has, and those that only the other has.
+
+    The link with the highest score may be healthy, and only share flows with several faulty ones. So it is
+    left out for as long as that gives a better explanation.
+    """
+    numbers = np.flatnonzero(left.scores(usual) > _COST)
+    part, barred = left.only(numbers), list[int]()
+    tried = [best := _explain(part, usual)]
+    while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
+        barred.append(best.links[0])
+        for left_out in {tuple(barred), tuple(barred[-1:])}:
+            tried.append(_explain(part, usual, left_out))
+            # What has replaced it may make others needless, as the links into a spine do those out of it.
+            tried.append(_explain(part, usual, left_out, _lacking(tried[-1], best)))
+        best = max(tried, key=lambda one: one.score)
+    first = best.links[0]
+    close = (
+        one
+        for one in tried
+        if first not in one.links
+        and one.score > best.score - _MARGIN - _CHANCE * (len(_lacking(best, one)) - 1)
+        # No probe tells these apart, as a leaf's only NIC from all its links up. Fewer links win.
+        and not (len(one.links) > len(best.links) and np.array_equal(one.unexplained, best.unexplained))
+    )
+    other = max(close, key=lambda one: one.score, default=best)
+    ours, theirs = (numbers[_lacking(*pair)].tolist() for pair in ((best, other), (other, best)))
+    return int(numbers[first]), ours, theirs
+
+
+def _explain(
+    left: _Remainder, usual: float, barred: Sequence[int] = (), begin: Sequence[int] = ()
+) -> _Explanation:
+    """Take the best link and set its flows aside, for as long as one is worth its cost.
+
+    :param begin: the links to choose from first.
+    """
+    total, links = 0.0, list[int]()
+    for allowed in (np.array(begin, np.int64), np.delete(np.arange(len(left.tried)), [*barred])):
+        while len(links) < MAX_SUSPECTS and (scores := left.scores(usual)[allowed]).max(initial=0) > _COST:
+            links.append(int(allowed[scores.argmax()]))
+            total, left = total + scores.max() - _COST, left.without(links[-1])
+    return _Explanation(total, links, left.flows)
+
+
+def _lacking(one: _Explanation, other: _Explanation) -> list[int]:
+    """Return the links of `one` that the other lacks."""
+    return [link for link in one.links if link not in other.links]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -115,6 +115,8 @@ class NetworkVerdict:
     """Those with a link that is unknown."""
     affected: Mapping[FabricLink, Collection[str]] = field(default_factory=dict)
     """For a faulty link of a leaf, the nodes that it may slow. One higher up may slow any."""
+    unnamed: list[FabricFault] = field(default_factory=list)
+    """For each doubt that is surely a fault between switches, as of a whole spine, its first candidate."""
     delays: list[OneWayDelay] = field(default_factory=list)
     nodes: frozenset[str] = frozenset()
     """Those whose probes were read."""
@@ -136,7 +138,7 @@ class NetworkVerdict:
         left_out = node not in self.nodes or any(name.partition(":")[0] == node for name in self.silent)
         if left_out or node in self.unseen_nodes or any(link.node == node for link in suspects):
             return None
-        between = (fault for fault in self.faults if fault.link.kind == "switches")
+        between = (fault for fault in (*self.faults, *self.unnamed) if fault.link.kind == "switches")
         return next((fault for fault in between if node in self.affected.get(fault.link, [node])), None)
 
     def to_json(self) -> dict[str, Any]:
@@ -174,7 +176,7 @@ class FabricJudge:
     def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
         flows, table, count = self.flows, self.table, len(self.table.kinds)
         faults, doubts, marks, suspect_flows = [], [], dict[int, bool](), []
-        affected: dict[FabricLink, set[str]] = {}
+        affected, unnamed = dict[FabricLink, set[str]](), []
         for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
             faults.append(
                 FabricFault(self._link(nic, self.look_up), "loss", 1.0, "the NIC is down, or has no carrier")
@@ -186,11 +188,14 @@ class FabricJudge:
             for suspect in find_suspects(table.paths, probes, bad, count, floor):
                 links = [self._link(one, self.look_up) for one in suspect.links[:MAX_CANDIDATES]]
                 evidence = self._evidence(symptom, suspect)
+                fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
                 if suspect.certain:
-                    faults.append(FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence))
-                    affected |= self._affected(links[0], suspect)
+                    faults.append(fault)
                 else:
                     doubts.append(FabricDoubt(evidence, links))
+                    if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
+                        unnamed.append(replace(fault, evidence=f"{evidence}; or on another between switches"))
+                affected |= self._affected(links[0], suspect)
                 marks |= {one: marks.get(one) or suspect.certain for one in suspect.links[:MAX_CANDIDATES]}
                 suspect_flows += flows.ids[suspect.flows].tolist()
             # Flows whose route is not known can name no link, but do not clear any either.
@@ -245,6 +250,7 @@ class FabricJudge:
             suspect_flows=suspect_flows,
             nodes=frozenset(nic.node for nic in flows.nics),
             affected=affected,
+            unnamed=unnamed,
         )
 
     def _affected(self, link: FabricLink, suspect: Suspect) -> dict[FabricLink, set[str]]:

@@ -80,6 +80,49 @@ def test_several_faults_and_whom_they_clear():
     assert {link.tiers for link in verdict.drawn} == {(0, 1), (1, 2), (2, 3), (3, 2), (2, 1), (1, 0)}
 
 
+def test_a_link_that_shares_flows_with_two_faulty_ones_is_not_named():
+    tree = FatTree(3)
+    judge, pairs = tree.judge(), []
+    for first in tree.some_links(60):
+        pairs += [(first, one) for one in tree.flows_of if one != first and first[0] == one[0]][:1]
+    assert len(pairs) > 40
+    for pair in pairs:
+        verdict = after(tree, 60, dict.fromkeys(pair, 0.01), judge)
+        assert {(fault.link.source, fault.link.target) for fault in verdict.faults} == set(pair)
+
+
+@pytest.mark.parametrize("count", [3, 4])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_leafs_bad_links_up_are_not_blamed_on_its_nics(count, seed):
+    tree = FatTree(4, seed=seed)
+    links = {("leaf2", f"agg0.{at}"): 0.01 for at in range(count)}
+    verdict = after(tree, 120, links)
+    found = [fault.link for fault in verdict.faults]
+    # If none of their flows stays on the leaf, its four NICs explain as much as its four links up.
+    if count == 4 and not found:
+        found = [link for link in verdict.doubts[0].candidates if link.kind == "switches"]
+    assert {(link.source, link.target) for link in found} == set(links)
+
+
+def test_a_switch_that_loses_on_all_ports_gives_candidates_and_excuses_the_nodes():
+    named = 0
+    for tree in (FatTree(4, seed=seed) for seed in range(20)):
+        verdict = after(tree, 60, {link: 0.02 for link in tree.flows_of if link[0] == "core1.1"})
+        suspects = [one.link for one in verdict.drawn if one.state in ("faulty", "candidate")]
+        assert len(suspects) >= 4 and all("core1.1" in str(link) for link in suspects)
+        assert all(map(verdict.fault_beyond, tree.answers))
+        named += bool(verdict.faults)
+    # The links into it carry the same flows as those out of it, but chance favours one side now and then.
+    assert named <= 1
+
+
+def test_a_leafs_only_nic_is_named_although_its_links_up_carry_the_same_flows():
+    tree = FatTree(2)
+    tree.answers = dict(list(tree.answers.items())[::2])
+    (fault,) = after(tree, 120, {("n00000:eth0", "leaf0"): 0.02}).faults
+    assert str(fault.link) == "n00000:eth0 -> leaf0"
+
+
 def test_clear_holds_only_for_what_was_seen():
     tree = FatTree(4)
     tree.switches["192.0.2.1"] = "spare"
