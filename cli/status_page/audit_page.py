@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.fabric_picture import network_section
-from cw_snapshot.cli.status_page.markup import CSP, STYLE, Html, tag
+from cw_snapshot.cli.status_page.markup import Html, document, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, utc_text
 from cw_snapshot.coordinator.fabric.audit import NetworkAudit
 from cw_snapshot.coordinator.schedulers.host_lists import compress
@@ -35,14 +35,6 @@ def headline(found: NetworkAudit) -> str:
 
 def render(found: NetworkAudit) -> bytes:
     """Return the page, in UTF-8. The parts with the worst findings come first."""
-    head = tag(
-        "head",
-        tag("meta", charset="utf-8"),
-        tag("meta", http_equiv="Content-Security-Policy", content=CSP),
-        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", f"{headline(found)} · cw-snapshot network audit"),
-        tag("style", STYLE),
-    )
     counts = f"{count_text(len(found.nodes), 'node')}, {count_text(len(found.nics), 'NIC')}"
     header = tag(
         "header",
@@ -55,7 +47,7 @@ def render(found: NetworkAudit) -> bytes:
         for part, own in sorted(found.findings.items(), key=lambda item: -_worst(item[1]))
     ]
     main = tag("main", network_section(found.idle) if found.idle else "", *sections)
-    return f"<!doctype html>\n{tag('html', head, tag('body', header, main), lang='en')}\n".encode()
+    return document(f"{headline(found)} · cw-snapshot network audit", header, main)
 
 
 def _worst(findings: Sequence[Finding]) -> Severity:

@@ -46,3 +46,16 @@ CSP = (
     f"default-src 'none'; style-src {_hash(STYLE)}; script-src {_hash(SCRIPT)}; "
     "base-uri 'none'; form-action 'none'"
 )
+
+
+def document(title: str, *body: Html) -> bytes:
+    """Return a whole page with our style and content security policy, in UTF-8."""
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", http_equiv="Content-Security-Policy", content=CSP),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("title", title),
+        tag("style", STYLE),
+    )
+    return f"<!doctype html>\n{tag('html', head, tag('body', *body), lang='en')}\n".encode()

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from cw_snapshot.cli.base.tables import size_text, truncate
 from cw_snapshot.cli.status_page import cluster_sections
 from cw_snapshot.cli.status_page.fabric_picture import network_section
-from cw_snapshot.cli.status_page.markup import CSP, SCRIPT, STYLE, Html, tag
+from cw_snapshot.cli.status_page.markup import SCRIPT, Html, document, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
 from cw_snapshot.coordinator.inspect.overview import StatusOverview
 from cw_snapshot.coordinator.inspect.remote_status import RECENT
@@ -29,14 +29,6 @@ _PROBLEMS = 3
 def render(found: StatusOverview) -> bytes:
     """Return the page, in UTF-8."""
     level, headline = _headline(found)
-    head = tag(
-        "head",
-        tag("meta", charset="utf-8"),
-        tag("meta", http_equiv="Content-Security-Policy", content=CSP),
-        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", f"{headline} · cw-snapshot on {found.host}"),
-        tag("style", STYLE),
-    )
     # Only the store knows of a runner on another machine.
     runner = "on" if found.runner else "unknown" if found.store and not found.store.usable else "off"
     header = tag(
@@ -67,8 +59,7 @@ def render(found: StatusOverview) -> bytes:
         *_series(found),
         *(network if clear else []),
     )
-    page = tag("html", head, tag("body", header, main, footer, tag("script", SCRIPT)), lang="en")
-    return f"<!doctype html>\n{page}\n".encode()
+    return document(f"{headline} · cw-snapshot on {found.host}", header, main, footer, tag("script", SCRIPT))
 
 
 def _pause(seconds: float | None) -> str:
