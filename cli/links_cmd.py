@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, FabricReading
+    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
     from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
 
 _PERIOD = 1.0
@@ -177,7 +177,7 @@ def _print(
     uses: list[NicUse],
     rates: Mapping[tuple[str, int, str], float],
     waited_for: Straggler,
-    probes: FabricReading,
+    probes: LatestVerdict,
 ) -> None:
     nics, rails = [], []
     for use in uses:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.fabric.verdict import (
     DrawnLink,
-    FabricDoubt,
     FabricFault,
     FabricLink,
+    InconclusiveFinding,
     NetworkVerdict,
 )
 
@@ -26,7 +26,7 @@ def verdict(faulty=(), candidates=(), unknown=(), spines=4, leaves=4, nodes=8, p
             drawn.append(DrawnLink(links[name], tiers, state))
     return NetworkVerdict(
         faults=[FabricFault(links[name], "loss", 0.05, "50 of 1,000 probes lost (5 %)") for name in faulty],
-        doubts=[FabricDoubt("9 of 900 probes lost (1 %)", [links[name] for name in candidates])]
+        doubts=[InconclusiveFinding("9 of 900 probes lost (1 %)", [links[name] for name in candidates])]
         * bool(candidates),
         seconds=60,
         seen=len(links) - len(unknown),

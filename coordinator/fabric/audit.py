@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.fabric import audit_findings as judge
 from cw_snapshot.coordinator.fabric.plan import routed_networks
 from cw_snapshot.coordinator.fabric.run import NothingToProbeError, ProbeRun
 from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict, Symptom
-from cw_snapshot.coordinator.protocol.messages.checkup import MACHINE, MachineQuestion
+from cw_snapshot.coordinator.protocol.messages.checkup import MACHINE, MachineChecksQuestion
 from cw_snapshot.coordinator.protocol.messages.probes import HISTORY_SECONDS, NIC_FACTS, NicFactsJson
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.settings import Settings
@@ -139,7 +139,7 @@ class NetworkAuditor:
             networks, live = self._survey(clients, 2 * patience)  # also for the TLS handshake
             self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
             cluster = _in_background(lambda: self._check_cluster(patience))
-            question = MachineQuestion(seconds=(_MACHINES - 1) * self._unit)
+            question = MachineChecksQuestion(seconds=(_MACHINES - 1) * self._unit)
             answers = ask_nodes(live, MACHINE, question, _MACHINES * patience)
             found.findings["machines"] += judge.machines(answers)
             if networks:

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
 from cw_snapshot.coordinator.diagnostics.node_checkups import answered
 from cw_snapshot.coordinator.diagnostics.restored_flows import NOT_CHECKED
 from cw_snapshot.coordinator.fabric.verdict import FabricLink, NetworkVerdict
-from cw_snapshot.coordinator.protocol.messages.checkup import MachineAnswer
+from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer
 from cw_snapshot.coordinator.protocol.messages.probes import NicFactsJson
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
@@ -55,7 +55,7 @@ def cluster(findings: Sequence[Finding]) -> list[Finding]:
     ]
 
 
-def machines(answers: Mapping[str, MachineAnswer | CwError]) -> list[Finding]:
+def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Finding]:
     """Return each problem once, with the nodes that have it, and which nodes have none."""
     checked = answered(answers)
     every = ((node, Finding.from_json(one)) for node in checked for one in checked[node]["findings"])

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from cw_snapshot.coordinator.fabric.readings import DelayLines, Flags, FlowReadings, Integers, positions
+from cw_snapshot.coordinator.fabric.readings import DelayEnvelopes, Flags, FlowReadings, Integers, positions
 from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
 
 _Floats = NDArray[np.float64]
@@ -20,10 +20,10 @@ _STALE_NANOSECONDS = 8e9
 _ITERATIONS = 500
 
 
-class NicPairs(NamedTuple):
+class PairDelays(NamedTuple):
     """The lines whose opposite is known too."""
 
-    lines: DelayLines
+    lines: DelayEnvelopes
     opposite: Integers
     slow: Flags
     """Whether even its fastest round trip took much longer than that of like pairs. No clock's offset enters.
@@ -39,7 +39,7 @@ class OneWayDelays(NamedTuple):
     """What each node's clock showed at one instant."""
 
 
-def pair_lines(flows: FlowReadings) -> NicPairs:
+def pair_lines(flows: FlowReadings) -> PairDelays:
     lines, count = flows.lines, len(flows.nics)
     # The line of a pair that has gone silent is old, and its clocks have drifted since.
     newest = np.zeros(count, np.int64)
@@ -47,7 +47,10 @@ def pair_lines(flows: FlowReadings) -> NicPairs:
     fresh = lines.time > newest[lines.target] - _STALE_NANOSECONDS
     keys, reverse = lines.source * count + lines.target, lines.target * count + lines.source
     kept = fresh & (positions(keys[fresh], reverse) >= 0)
-    lines, opposite = DelayLines._make(column[kept] for column in lines), positions(keys[kept], reverse[kept])
+    lines, opposite = (
+        DelayEnvelopes._make(column[kept] for column in lines),
+        positions(keys[kept], reverse[kept]),
+    )
     round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
     networks = np.unique([nic.network for nic in flows.nics], return_inverse=True)[1]
     alike = (
@@ -57,10 +60,10 @@ def pair_lines(flows: FlowReadings) -> NicPairs:
     for kind in np.unique(alike):
         own = round_trips[alike == kind]
         slow[alike == kind] = own > np.median(own) + LATE_NANOSECONDS
-    return NicPairs(lines, opposite, slow | slow[opposite])
+    return PairDelays(lines, opposite, slow | slow[opposite])
 
 
-def one_way_delays(flows: FlowReadings, pairs: NicPairs) -> OneWayDelays:
+def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
     """Estimate the clocks from the pairs that are not slow: a standing queue looks like an offset.
 
     The error is how far the pair's nodes disagree with their other peers; for a node that has only slow
@@ -87,7 +90,7 @@ def one_way_delays(flows: FlowReadings, pairs: NicPairs) -> OneWayDelays:
     return OneWayDelays(delay, error, dict(zip(nodes.tolist(), clocks.tolist(), strict=True)))
 
 
-def _delays_at(lines: DelayLines, rows: Integers, times: Integers) -> Integers:
+def _delays_at(lines: DelayEnvelopes, rows: Integers, times: Integers) -> Integers:
     """In integers, since clocks that count from the boot differ by more than a float holds exactly."""
     return lines.delay[rows] + np.rint(lines.slope[rows] * (times - lines.time[rows])).astype(np.int64)
 

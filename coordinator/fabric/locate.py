@@ -29,7 +29,7 @@ _WORST = 3
 _Floats = NDArray[np.float64]
 
 
-class Suspect(NamedTuple):
+class SuspectLinks(NamedTuple):
     links: list[int]
     """The link that explains these probes best, then those that do about as well, alone or together."""
     strong: bool
@@ -96,7 +96,7 @@ def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
 
 def find_suspects(
     paths: Integers, probes: Integers, bad: Integers, links: int, floor: float
-) -> Iterator[Suspect]:
+) -> Iterator[SuspectLinks]:
     """Yield the worst link, set its flows aside, and repeat. The last may have too little evidence to be
     named.
 
@@ -125,7 +125,7 @@ def find_suspects(
         certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
         rest = reduce(_Remainder.without, together, rest)
         flows, left = left.flows & ~rest.flows, rest
-        yield Suspect(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
+        yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
         if not strong:
             return
 

@@ -43,7 +43,7 @@ def read_verdict(
 
 
 @dataclass(frozen=True, slots=True)
-class FabricReading:
+class LatestVerdict:
     """One try to read the probes. With neither a verdict nor a problem, they are off."""
 
     verdict: NetworkVerdict | None = None
@@ -66,9 +66,9 @@ class FabricMonitor:
         self._begun: float | None = None
         """When the newest reading began, on the monotonic clock."""
         self._follower: threading.Thread | None = None
-        self.newest = FabricReading()
+        self.newest = LatestVerdict()
 
-    def fresh(self, age: timedelta) -> FabricReading:
+    def fresh(self, age: timedelta) -> LatestVerdict:
         """Return a reading that began at most `age` before this call, and wait for one if need be. Callers
         share it. Never raises.
         """
@@ -98,11 +98,11 @@ class FabricMonitor:
         thread = self._follower and self._follower.ident
         return time.clock_gettime(time.pthread_getcpuclockid(thread)) if thread else 0.0
 
-    def _try(self, *, were_on: bool) -> FabricReading:
+    def _try(self, *, were_on: bool) -> LatestVerdict:
         try:
-            return FabricReading(self._read(), at=time.time())
+            return LatestVerdict(self._read(), at=time.time())
         except Exception as error:  # its callers have other work, which must go on
             if isinstance(error, ClusterStoreUnreachableError) and not were_on:
-                return FabricReading()  # the cluster may have no probes at all
+                return LatestVerdict()  # the cluster may have no probes at all
             why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
-            return FabricReading(problem=f"the network's probes can't be read: {why}")
+            return LatestVerdict(problem=f"the network's probes can't be read: {why}")

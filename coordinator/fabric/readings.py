@@ -29,7 +29,7 @@ class ProbedNic(NamedTuple):
         return f"{self.node}:{self.name}"
 
 
-class DelayLines(NamedTuple):
+class DelayEnvelopes(NamedTuple):
     """For pairs of NICs, the lower envelope of the delays from one to the other, by their own clocks."""
 
     source: Integers
@@ -64,7 +64,7 @@ class FlowReadings:
     """Of the lost ones, those that are known not to be full-sized."""
     timed: Integers
     late: Integers
-    lines: DelayLines
+    lines: DelayEnvelopes
     seconds: float
 
 
@@ -152,9 +152,9 @@ def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers
     return list(known), np.concatenate(parts)
 
 
-def _lines(answers: Mapping[str, ProbeReadAnswer], numbers: Integers) -> DelayLines:
+def _lines(answers: Mapping[str, ProbeReadAnswer], numbers: Integers) -> DelayEnvelopes:
     rows = [line for answer in answers.values() for line in answer["lines"]]
     source, target, time, delay = np.array([line[:4] for line in rows], np.int64).reshape(-1, 4).T
     source, target = positions(numbers, source), positions(numbers, target)
     kept, slopes = source >= 0, np.array([line[4] for line in rows], np.float64)
-    return DelayLines(source[kept], target[kept], time[kept], delay[kept], slopes[kept])
+    return DelayEnvelopes(source[kept], target[kept], time[kept], delay[kept], slopes[kept])

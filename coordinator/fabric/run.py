@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
 from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.fabric.readings import join_readings, opposite_ages
-from cw_snapshot.coordinator.fabric.verdict import FabricJudge, NetworkVerdict, OneWayDelay, Symptom
+from cw_snapshot.coordinator.fabric.verdict import FabricAnalysis, NetworkVerdict, OneWayDelay, Symptom
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
@@ -144,7 +144,7 @@ class ProbeRun:
             answers = self._read(questions, silent)
             flows = join_readings(earlier, answers)
             table, pairs = find_links(flows, self.file.switches, self.file.zones), pair_lines(flows)
-            judge = FabricJudge(
+            judge = FabricAnalysis(
                 flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
             )
             found = judge.verdict(symptoms)

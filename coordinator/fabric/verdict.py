@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 import numpy as np
 
-from cw_snapshot.coordinator.fabric.clocks import NicPairs
+from cw_snapshot.coordinator.fabric.clocks import PairDelays
 from cw_snapshot.coordinator.fabric.links import UNSEEN, LinkKind, LinkTable
-from cw_snapshot.coordinator.fabric.locate import Suspect, find_suspects, link_totals
+from cw_snapshot.coordinator.fabric.locate import SuspectLinks, find_suspects, link_totals
 from cw_snapshot.coordinator.fabric.readings import FlowReadings
 from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
 from cw_snapshot.errors import ExitCode
@@ -65,7 +65,7 @@ class FabricFault:
 
 
 @dataclass(frozen=True, slots=True)
-class FabricDoubt:
+class InconclusiveFinding:
     """Why the network is not clear, although no link can be named for it."""
 
     evidence: str
@@ -91,7 +91,7 @@ class OneWayDelay:
 @dataclass(frozen=True, slots=True)
 class NetworkVerdict:
     faults: list[FabricFault]
-    doubts: list[FabricDoubt]
+    doubts: list[InconclusiveFinding]
     seconds: float
     seen: int
     """How many links have had `LEAST_PROBES`."""
@@ -159,14 +159,14 @@ class NetworkVerdict:
 
 
 @dataclass(frozen=True)
-class FabricJudge:
+class FabricAnalysis:
     """Judges one reading. Without all NICs of the `required` nodes, or else of those that answer, the network
     is not clear.
     """
 
     flows: FlowReadings
     table: LinkTable
-    pairs: NicPairs
+    pairs: PairDelays
     switches: Mapping[str, str] = field(default_factory=dict)
     silent: Mapping[str, str] = field(default_factory=dict)
     required: Collection[str] = ()
@@ -192,7 +192,7 @@ class FabricJudge:
                 if suspect.certain:
                     faults.append(fault)
                 else:
-                    doubts.append(FabricDoubt(evidence, links))
+                    doubts.append(InconclusiveFinding(evidence, links))
                     if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
                         unnamed.append(replace(fault, evidence=f"{evidence}; or on another between switches"))
                 affected |= self._affected(links[0], suspect)
@@ -203,14 +203,16 @@ class FabricJudge:
             if failed >= 3 + 3 * floor * tried:
                 what = "lost" if symptom == "loss" else "late"
                 doubts.append(
-                    FabricDoubt(
+                    InconclusiveFinding(
                         f"{failed:,} probes {what} on flows whose route is changing, or has a switch "
                         "that does not answer traces"
                     )
                 )
         if flows.sent.any() and (flows.hops < 0).all():
             doubts = [
-                FabricDoubt("no probe has arrived: a firewall must pass UDP between any ports of the nodes")
+                InconclusiveFinding(
+                    "no probe has arrived: a firewall must pass UDP between any ports of the nodes"
+                )
             ]
         if "queue" in symptoms:
             doubts += self._standing_queues(marks)
@@ -253,7 +255,7 @@ class FabricJudge:
             unnamed=unnamed,
         )
 
-    def _affected(self, link: FabricLink, suspect: Suspect) -> dict[FabricLink, set[str]]:
+    def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
         """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
         flows, table = self.flows, self.table
         if 1 not in table.tiers[ends := table.ends[suspect.links[0]]]:
@@ -272,7 +274,7 @@ class FabricJudge:
             source, target, "group" if table.kinds[number] == LinkKind.GROUP else "switches", port
         )
 
-    def _evidence(self, symptom: Symptom, suspect: Suspect) -> str:
+    def _evidence(self, symptom: Symptom, suspect: SuspectLinks) -> str:
         flows, own = self.flows, suspect.flows
         bad = (flows.lost if symptom == "loss" else flows.late)[own]
         what = "lost" if symptom == "loss" else f"{_LATE} late"
@@ -292,7 +294,7 @@ class FabricJudge:
             parts.append("their traces end there")
         return "; ".join(parts)
 
-    def _standing_queues(self, marks: dict[int, bool]) -> Iterator[FabricDoubt]:
+    def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:
         """A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
         round trips, which have no direction.
         """
@@ -304,19 +306,21 @@ class FabricJudge:
                 what = (
                     f"even the fastest round trips of {self.flows.nics[nic]} are {_LATE} longer than others"
                 )
-                yield FabricDoubt(
+                yield InconclusiveFinding(
                     f"{what}: a standing queue, or a long cable",
                     [self._link(one, self.look_up) for one in links],
                 )
 
-    def _gaps(self, unseen: Mapping[int, str], *, enough: bool, queues: bool) -> Iterator[FabricDoubt]:
+    def _gaps(
+        self, unseen: Mapping[int, str], *, enough: bool, queues: bool
+    ) -> Iterator[InconclusiveFinding]:
         """Yield what should have been seen, and was not."""
         required, flows = set(self.required), self.flows
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
-            yield FabricDoubt(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
+            yield InconclusiveFinding(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
         if (few := [link for link, node in unseen.items() if node in required or not required]) or not enough:
-            yield FabricDoubt(
+            yield InconclusiveFinding(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",
                 list(map(self._link, few[:MAX_CANDIDATES])),
             )
@@ -329,7 +333,7 @@ class FabricJudge:
                 flows.nics[nic].name for nic in np.flatnonzero(untimed) if flows.nics[nic].node in required
             )
             if nodes:
-                yield FabricDoubt(
+                yield InconclusiveFinding(
                     f"queues can't be seen: no timestamps of {', '.join(nodes)} yet, or none from its driver"
                 )
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, FabricReading
+from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
@@ -166,7 +166,7 @@ def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]
         yield family
 
 
-def _network_families(reading: FabricReading) -> Iterator[Metric]:
+def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
     def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
         return GaugeMetricFamily(f"cw_snapshot_network_{name}", text, labels=labels)
 

@@ -9,7 +9,7 @@ import json
 import subprocess
 import sys
 
-from cw_snapshot.coordinator.protocol.messages.checkup import MachineAnswer, MachineQuestion
+from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer, MachineChecksQuestion
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -31,7 +31,7 @@ class MachineChecksError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def answer(_node: str, _settings: Settings, question: MachineQuestion) -> MachineAnswer:
+def answer(_node: str, _settings: Settings, question: MachineChecksQuestion) -> MachineChecksAnswer:
     command, seconds = [sys.executable, "-I", "-c", _PROGRAM], question["seconds"]
     try:
         done = subprocess.run(

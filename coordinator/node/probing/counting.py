@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from cw_snapshot.coordinator.node.probing.prober import FULL_EVERY, TTL, Arrival
+from cw_snapshot.coordinator.node.probing.prober import FULL_EVERY, TTL, ReceivedProbe
 from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
 
 COUNTS = ("expected", "lost", "lost_full", "timed", "late")
@@ -95,7 +95,7 @@ class _PeerDelays:
             self.hulls.clear()
 
 
-class NicCounter:
+class ArrivalCounter:
     """Counts for one NIC. `peers` has, for each flow that it receives, the number of the NIC that
     sends it.
     """
@@ -104,7 +104,7 @@ class NicCounter:
         self.flows = {flow: IncomingFlow(peer) for flow, peer in peers.items()}
         self._delays: dict[int, _PeerDelays] = {}
 
-    def count(self, arrival: Arrival) -> None:
+    def count(self, arrival: ReceivedProbe) -> None:
         flow = self.flows[arrival.flow]
         if arrival.epoch != flow.epoch:
             flow.epoch, flow.highest = arrival.epoch, 0

@@ -48,7 +48,7 @@ _IPV4 = _Family(socket.AF_INET, socket.IPPROTO_IP, 28, 2, 12, 11, 1, 10)
 _IPV6 = _Family(socket.AF_INET6, socket.IPPROTO_IPV6, 48, 16, 51, 25, 67, 23)
 
 
-class Arrival(NamedTuple):
+class ReceivedProbe(NamedTuple):
     """A probe with the run's key. Times are nanoseconds of each node's CLOCK_MONOTONIC_RAW, or 0 if
     unknown.
     """
@@ -68,7 +68,7 @@ class ProberReport(NamedTuple):
     """Who has answered the traces of the request before, by the flow's position."""
     drops: list[int]
     """For each NIC, how many packets its socket had no room for, since the start."""
-    arrivals: list[Arrival]
+    arrivals: list[ReceivedProbe]
     """Since the last report."""
 
 
@@ -156,7 +156,7 @@ class Prober:
         (count,) = struct.unpack("<I", self._read(4))
         flows = list(_FLOW_REPORT.iter_unpack(self._read(self._flows * _FLOW_REPORT.size)))
         drops = struct.unpack(f"<{self._nics}I", self._read(4 * self._nics))
-        arrivals = list(map(Arrival._make, _ARRIVAL.iter_unpack(self._read(count * _ARRIVAL.size))))
+        arrivals = list(map(ReceivedProbe._make, _ARRIVAL.iter_unpack(self._read(count * _ARRIVAL.size))))
         traced = {at: IPv6Address(flows[at][2]) for at, ttl in self._traced.items() if flows[at][1] == ttl}
         self._traced = {at: ttl for at, ttl in enumerate(request) if 0 < ttl < MUTE}
         hops = {at: str(hop.ipv4_mapped or hop) for at, hop in traced.items()}

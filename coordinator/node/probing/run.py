@@ -18,7 +18,7 @@ from operator import attrgetter, itemgetter
 import numpy as np
 from numpy.typing import NDArray
 
-from cw_snapshot.coordinator.node.probing.counting import COUNTS, NicCounter
+from cw_snapshot.coordinator.node.probing.counting import COUNTS, ArrivalCounter
 from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport, has_carrier
 from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
 from cw_snapshot.coordinator.protocol.messages.probes import (
@@ -65,7 +65,9 @@ class NodeProbeRun:
     def __init__(self, plan: ProbeStartQuestion, receivers: Sequence[socket.socket]) -> None:
         self._plan, self._prober, now = plan, Prober(plan, receivers), time.monotonic()
         self._flows = [flow for nic in plan["nics"] for flow in nic["flows"]]
-        self._counters = [NicCounter({f["id"] ^ 1: f["peer"] for f in nic["flows"]}) for nic in plan["nics"]]
+        self._counters = [
+            ArrivalCounter({f["id"] ^ 1: f["peer"] for f in nic["flows"]}) for nic in plan["nics"]
+        ]
         self._receivers = {
             flow["id"] ^ 1: (counter, flow["node"])
             for nic, counter in zip(plan["nics"], self._counters, strict=True)

@@ -60,16 +60,16 @@ class RepositoryAnswer(TypedDict):
     """Why the node can't write to it; empty if it can."""
 
 
-class MachineQuestion(TypedDict):
+class MachineChecksQuestion(TypedDict):
     seconds: float
 
 
-class MachineAnswer(TypedDict):
+class MachineChecksAnswer(TypedDict):
     findings: list[dict[str, Any]]
     """Of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
 
 
 CHECKUP: Topic[CheckupQuestion, CheckupAnswer] = Topic("checkup")
-MACHINE: Topic[MachineQuestion, MachineAnswer] = Topic("machine")
+MACHINE: Topic[MachineChecksQuestion, MachineChecksAnswer] = Topic("machine")
 PORTS: Topic[PortsQuestion, PortsAnswer] = Topic("ports")
 REPOSITORY: Topic[RepositoryQuestion, RepositoryAnswer] = Topic("repository")

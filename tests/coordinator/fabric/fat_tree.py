@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.fabric.clocks import pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
 from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.fabric.readings import join_readings
-from cw_snapshot.coordinator.fabric.verdict import FabricJudge
+from cw_snapshot.coordinator.fabric.verdict import FabricAnalysis
 
 
 class FatTree:
@@ -92,7 +92,7 @@ class FatTree:
     def judge(self, zones=None, **options):
         flows = join_readings(self.answers, self.answers)
         table = find_links(flows, self.switches, zones or {})
-        return FabricJudge(flows, table, pair_lines(flows), self.switches, **options)
+        return FabricAnalysis(flows, table, pair_lines(flows), self.switches, **options)
 
     def second_by_second(self, judge, losses, background=0.0, rate=100):
         """Yield the judge with the counts of one more second each time.

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
 from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
 from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
-from cw_snapshot.coordinator.fabric.readings import DelayLines, join_readings
+from cw_snapshot.coordinator.fabric.readings import DelayEnvelopes, join_readings
 from cw_snapshot.coordinator.fabric.run import _name_in_dns
 from tests.coordinator.fabric.fat_tree import FatTree
 
@@ -263,7 +263,7 @@ def test_a_standing_queue_is_no_clock_error():
         return offset[nics] + time + np.rint(time * drift[nics]).astype(np.int64)
 
     times = clock(target, moment)
-    lines = DelayLines(
+    lines = DelayEnvelopes(
         source, target, times, times - clock(source, moment - true), drift[target] - drift[source]
     )
     pairs = pair_lines(flows := replace(flows, lines=lines))

@@ -14,8 +14,8 @@ from functools import partial
 import pytest
 
 from cw_snapshot.coordinator.node.probing import answers, run
-from cw_snapshot.coordinator.node.probing.counting import NicCounter
-from cw_snapshot.coordinator.node.probing.prober import Arrival, Prober, open_receiver
+from cw_snapshot.coordinator.node.probing.counting import ArrivalCounter
+from cw_snapshot.coordinator.node.probing.prober import Prober, ReceivedProbe, open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
 from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
 from cw_snapshot.coordinator.protocol.messages import probes
@@ -133,7 +133,7 @@ def test_a_run_stops_by_itself(peer, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("drift", [0, 500e-6, -500e-6])
 def test_lost_and_late_need_no_common_clock(drift):
-    counter, noise, previous = NicCounter({2: 9}), random.Random(1), 0  # noqa: S311
+    counter, noise, previous = ArrivalCounter({2: 9}), random.Random(1), 0  # noqa: S311
     lost, late = {*range(100, 117), 500}, set(range(205, 900, 20))
     for number in range(1, 1300):
         sent = number * 10**7
@@ -141,12 +141,12 @@ def test_lost_and_late_need_no_common_clock(drift):
             10**15 + round(sent * (1 + drift)) + noise.randrange(10_000, 50_000) + 400_000 * (number in late)
         )
         for _ in range(0 if number in lost else 2):  # a repeated probe counts once
-            counter.count(Arrival(2, 1, number, 61, previous, received))
+            counter.count(ReceivedProbe(2, 1, number, 61, previous, received))
         previous = sent
     flow = counter.flows[2]
     assert (flow.expected, flow.lost, flow.lost_full, flow.late, flow.hops) == (1299, 18, 2, len(late), 3)
     assert counter.lines()[9].slope == pytest.approx(drift, abs=2e-6)
-    counter.count(Arrival(2, 2, 40, 61, 0, 0))  # the sender has started again
+    counter.count(ReceivedProbe(2, 2, 40, 61, 0, 0))  # the sender has started again
     assert (flow.expected, flow.lost) == (1300, 18)
 
 

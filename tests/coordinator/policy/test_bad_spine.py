@@ -12,7 +12,7 @@ import pytest
 
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, FabricReading
+from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 from cw_snapshot.coordinator.policy.healing.health_issues import (
     NicReading,
@@ -31,20 +31,20 @@ NOW = timedelta()
 def ward_with(folder: Path, network, straggler=None, nic=None) -> Ward:
     ward = Ward(folder)
     ward.job, ward.verdict = replace(ward.job, nodes=["n1", "n2"]), straggler or ward.verdict
-    ward.supervisor.shared.fabric = Mock(**{"fresh.return_value": FabricReading(network)})
+    ward.supervisor.shared.fabric = Mock(**{"fresh.return_value": LatestVerdict(network)})
     issues = list(issues_from_readings("n2", SensorReadings(nics=[nic] if nic else []), ward.rules.migrate))
     ward.check_health = lambda _, nodes, *__, **___: HealthReport([*issues] if "n2" in nodes else [])
     return ward
 
 
 def repair(ward: Ward) -> None:
-    ward.supervisor.shared.fabric.fresh.return_value = FabricReading(verdict())
+    ward.supervisor.shared.fabric.fresh.return_value = LatestVerdict(verdict())
 
 
 def test_a_job_stays_while_a_spine_explains_its_slow_link(tmp_path):
     ward = ward_with(tmp_path, SPINE, SLOW_LINK)
     ward.wait(times=10)
-    ward.supervisor.shared.fabric.fresh.return_value = FabricReading(verdict(["leaf2 -> spine2"]))
+    ward.supervisor.shared.fabric.fresh.return_value = LatestVerdict(verdict(["leaf2 -> spine2"]))
     ward.wait(times=10)
     [said] = [line for line in ward.log if "not migrating from n2 (slow)" in line]
     assert "spine2 -> leaf2: 50 of 1,000" in said
