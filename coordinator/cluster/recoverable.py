@@ -4,9 +4,8 @@ living nodes.
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from functools import partial
 from importlib import import_module
 from typing import Literal, TypeVar
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
 from cw_snapshot.coordinator.cache.pins import config_and_keys
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
@@ -93,20 +93,6 @@ def recovery_sources(
         yield RecoverySources(snapshots, search.notes, repository, search.outdated)
 
 
-def _in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
-    """Run `work` in a daemon thread, because a store may hang and must not delay our exit."""
-    future: Future[_T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="store", daemon=True).start()
-    return future
-
-
 @dataclass(frozen=True, slots=True)
 class _StoreListing:
     store: Backend
@@ -120,8 +106,8 @@ def _list_store(url: str, job: str) -> _StoreListing:
         return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
 
     store = open_backend(url)
-    small = _in_daemon_thread(partial(config_and_keys, store))
-    snapshots, bad = (_in_daemon_thread(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
+    small = in_daemon_thread(partial(config_and_keys, store))
+    snapshots, bad = (in_daemon_thread(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
     if store.head(layout.CONFIG) is None:
         raise RepositoryNotFoundError(store=store.location)
     return _StoreListing(store, small.result(), snapshots.result(), bad.result())
@@ -157,7 +143,7 @@ class _SnapshotSearch:
         self._url, self._job, self._patience = repository_url(settings), job, patience
         if self._url.startswith("s3://"):
             import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
-        self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
+        self._begun, listing = time.monotonic(), in_daemon_thread(partial(_list_store, self._url, job))
         inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         lacking = inventory.errors and not any(map(inventory.is_complete, inventory.pinned.values()))
         if lacking and listing.exception():  # only a slow agent's cache can help now
@@ -256,7 +242,7 @@ class _SnapshotSearch:
 
     def _store_has(self, sizes: Mapping[str, int]) -> bool:
         if listing := self._listing:
-            answer = _in_daemon_thread(
+            answer = in_daemon_thread(
                 lambda: all(listing.store.head(name) == size for name, size in sizes.items())
             )
             with suppress(*_STORE_FAILED):
@@ -277,9 +263,7 @@ class _SnapshotSearch:
         newer = any(ref.snapshot not in older for ref in refs)
         stored = Repository(listing.store, self.opened.config)
         self._begun = time.monotonic()
-        read = (
-            self._from_store(_in_daemon_thread(partial(_read_all, stored, refs)), cached, newer=newer) or {}
-        )
+        read = self._from_store(in_daemon_thread(partial(_read_all, stored, refs)), cached, newer=newer) or {}
         commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
         known = list(commits.values())
         for ref, found in read.items():
@@ -316,7 +300,7 @@ def _read_all(
                 found[ref] = error
 
     for reader in [
-        _in_daemon_thread(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
+        in_daemon_thread(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
     ]:
         reader.result()
     return found

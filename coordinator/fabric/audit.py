@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import os
 import secrets
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
@@ -17,6 +16,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
 from cw_snapshot.coordinator.cluster_file import ClusterFile
 from cw_snapshot.coordinator.diagnostics.link_rounds import Networks, NicUnderTest, max_rounds
@@ -94,19 +94,6 @@ def require_time(seconds: float, nodes: int, rounds: int) -> None:
         raise AuditTooShortError(nodes=nodes, seconds=seconds, needed=needed)
 
 
-def _in_background(work: Callable[[], _T]) -> Future[_T]:
-    result: Future[_T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except BaseException as error:  # also the cancellation of an abandoned step's calls
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="audit", daemon=True).start()
-    return result
-
-
 class NetworkAuditor:
     """Audits `nodes` once.
 
@@ -138,7 +125,7 @@ class NetworkAuditor:
             require_time(self._seconds, len(nodes), 2 * (len(nodes) - 1 + len(nodes) % 2))  # one NIC each
             networks, live = self._survey(clients, 2 * patience)  # also for the TLS handshake
             self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
-            cluster = _in_background(lambda: self._check_cluster(patience))
+            cluster = in_daemon_thread(lambda: self._check_cluster(patience))
             question = MachineChecksQuestion(seconds=(_MACHINES - 1) * self._unit)
             answers = ask_nodes(live, MACHINE, question, _MACHINES * patience)
             found.findings["machines"] += judge.machines(answers)
@@ -196,11 +183,11 @@ class NetworkAuditor:
         run = ProbeRun(secrets.token_hex(8), clients, self._file)
         nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
         try:
-            starting = _in_background(lambda: run.start(self._choice, self._dscp, self._left()))
+            starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._left()))
             if started := self._result(starting, "idle", "loaded"):
                 self._tell(f"{started}, for {seconds:.0f} s")
                 time.sleep(min(seconds, self._left()))
-                found.idle = self._result(_in_background(lambda: run.verdict(required=clients)), "idle")
+                found.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")
             if found.idle:
                 whole = set(found.nodes) == set(self._cluster.nodes)
                 found.findings["idle"] += judge.idle(found.idle, whole_cluster=whole)
@@ -210,7 +197,7 @@ class NetworkAuditor:
                 self._test_under_load(nodes, run if started else None)
         finally:
             # Probers that miss this stop by themselves.
-            wait([_in_background(run.stop)], min(self._unit, self._left()))
+            wait([in_daemon_thread(run.stop)], min(self._unit, self._left()))
 
     def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
         def measure() -> LinkTestReport:
@@ -221,12 +208,12 @@ class NetworkAuditor:
             )
 
         found = self._found
-        found.bandwidth = self._result(_in_background(measure), "bandwidth", *["loaded"] * bool(run))
+        found.bandwidth = self._result(in_daemon_thread(measure), "bandwidth", *["loaded"] * bool(run))
         if found.bandwidth:
             found.findings["bandwidth"] += judge.bandwidth(found.bandwidth)
         if found.bandwidth and run:
             # Beyond the agents' history, only the whole run covers all of the load.
             seconds = found.bandwidth.seconds if found.bandwidth.seconds < HISTORY_SECONDS else None
-            verdict = _in_background(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
+            verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
             found.loaded = self._result(verdict, "loaded")
             found.findings["loaded"] += judge.loaded(found.loaded) if found.loaded else []

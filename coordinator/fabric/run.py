@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import secrets
 import socket
-import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -18,6 +17,7 @@ from datetime import timedelta
 from functools import cache
 from ipaddress import ip_address
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_at_once
 from cw_snapshot.coordinator.cluster_file import ClusterFile
 from cw_snapshot.coordinator.cluster_store.opening import open_store
@@ -210,16 +210,10 @@ def _answered(outcomes: Mapping[str, AnswerT | CwError], silent: dict[str, str])
 
 def _name_in_dns(name: str) -> str:
     """Return the name that DNS has for an address, if it answers quickly. Other text is returned as it is."""
-    found = [name]
-
-    def look_up() -> None:
-        with suppress(OSError, ValueError):
-            found.append(socket.gethostbyaddr(str(ip_address(name)))[0])
-
-    thread = threading.Thread(target=look_up, daemon=True)
-    thread.start()
-    thread.join(_DNS_SECONDS)
-    return found[-1]
+    with suppress(OSError, ValueError):  # a timeout is an OSError too
+        address = str(ip_address(name))
+        return in_daemon_thread(lambda: socket.gethostbyaddr(address)[0]).result(_DNS_SECONDS)
+    return name
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.cost.predict import TreeSize
@@ -255,13 +256,13 @@ class MigrationSource:
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
-            self._flow = _in_background(partial(self._finish_sending, self._flow))
+            self._flow = in_daemon_thread(partial(self._finish_sending, self._flow))
             first = self._first if self._pre_copies else None
             bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
             if not self._baseline.covers(self._last.tree):
                 self._await(self._changes)  # the target needs the new processes' shares first
             self._await(
-                _in_background(partial(self._send_message, bundle.to_message(BatchKind.LAST_SKELETON)))
+                in_daemon_thread(partial(self._send_message, bundle.to_message(BatchKind.LAST_SKELETON)))
             )
         return sockets
 
@@ -308,11 +309,11 @@ class MigrationSource:
                 last()
 
     def _start_sending(self) -> None:
-        self._layouts = _in_background(
+        self._layouts = in_daemon_thread(
             lambda: {m.ns_pid: AddressSpace.read(m.pid) for m in self._last.tree.living}
         )
-        self._changes = _in_background(self._find_changes)
-        self._flow = _in_background(lambda: self._send_pages(self._changes.result().pages, "changed_bytes"))
+        self._changes = in_daemon_thread(self._find_changes)
+        self._flow = in_daemon_thread(lambda: self._send_pages(self._changes.result().pages, "changed_bytes"))
 
     def _find_changes(self) -> CopyRound:
         found, tree, layouts = CopyRound(), self._last.tree, self._layouts.result()
@@ -371,19 +372,3 @@ class MigrationSource:
             raise CopyLostError(
                 why="a process or its shadow died", evidence=[error.message.partition(";")[0]]
             ) from error
-
-
-def _in_background(work: Callable[[], _T]) -> Future[_T]:
-    """Run `work` in a daemon thread, and return its future. The caller can then give up waiting and resume
-    the job, even if `work` hangs on a dead network link.
-    """
-    future: Future[_T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="departure", daemon=True).start()
-    return future

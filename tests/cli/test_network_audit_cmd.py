@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.cli.status_page.audit_page import headline, render
 from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
 from cw_snapshot.coordinator.diagnostics.link_test import round_seconds
@@ -110,7 +111,7 @@ def test_a_step_that_hangs_is_not_checked(monkeypatch: pytest.MonkeyPatch, never
         monkeypatch.setattr(source, "load", lambda _: None)
     settings = Settings(cluster=Path("cluster.json"))
     auditor = audit.NetworkAuditor(settings, ["n1", "n2"], "eth", 0, time.monotonic() - 30, 30, print)
-    assert auditor._result(audit._in_background(never.wait), "idle") is None
+    assert auditor._result(in_daemon_thread(never.wait), "idle") is None
     assert [(one.severity, one.evidence) for one in auditor._found.all_findings] == [
         (Severity.WARNING, "the audit's time was up")
     ]

@@ -6,10 +6,11 @@ import logging
 import socket
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.protocol import port_probe
 from cw_snapshot.coordinator.protocol.messages.checkup import (
@@ -135,17 +136,8 @@ def _answers_ping(peer: PeerJson, seconds: float) -> bool:
 
 def repository(_node: str, _settings: Settings, question: RepositoryQuestion) -> RepositoryAnswer:
     """Look at the repository in a thread of its own, which a dead mount may block for ever."""
-    answer: Future[RepositoryAnswer] = Future()
-
-    def look() -> None:
-        try:
-            answer.set_result(_look_at(question["url"]))
-        except Exception as error:
-            answer.set_exception(error)
-
-    threading.Thread(target=look, name="repository", daemon=True).start()
     try:
-        return answer.result(question["seconds"])
+        return in_daemon_thread(lambda: _look_at(question["url"])).result(question["seconds"])
     except TimeoutError:
         raise RepositorySilentError(seconds=question["seconds"]) from None
 
