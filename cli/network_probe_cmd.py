@@ -169,7 +169,8 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
         )
     for doubt in verdict.doubts:
         lines.append(f"unsure: {doubt.evidence}")
-        lines += [f"  candidates: {_listed(doubt.candidates)}"] * bool(doubt.candidates)
+        if doubt.candidates:  # all of them: the faulty one may be the last
+            lines.append(f"  candidates: {', '.join(link.with_port for link in doubt.candidates)}")
     lines += [f"faulty link {fault.link.with_port}: {fault.evidence}" for fault in verdict.faults]
     if verdict.state == "clear":
         lines.append(

@@ -291,7 +291,7 @@ class FabricAnalysis:
         ):
             parts.append("only full-sized ones, so compare the MTUs")
         if self.table.kinds[suspect.links[0]] == LinkKind.TRACES_END:
-            parts.append("their traces end there")
+            parts.append("their traces end there, so check the next link, the next switch and its link back")
         return "; ".join(parts)
 
     def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:

@@ -8,6 +8,7 @@ from itertools import islice
 import numpy as np
 import pytest
 
+from cw_snapshot.cli.network_probe_cmd import verdict_lines
 from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
 from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.fabric.links import find_links
@@ -114,6 +115,13 @@ def test_a_switch_that_loses_on_all_ports_gives_candidates_and_excuses_the_nodes
         named += bool(verdict.faults)
     # The links into it carry the same flows as those out of it, but chance favours one side now and then.
     assert named <= 1
+
+
+def test_every_candidate_is_printed():
+    tree = FatTree(4)
+    verdict = after(tree, 60, {link: 0.02 for link in tree.flows_of if link[0] == "core1.1"})
+    (line,) = (line for line in verdict_lines(verdict) if "candidates" in line)
+    assert line.count("core1.1 -> ") == line.count(" -> core1.1") == 4
 
 
 def test_a_leafs_only_nic_is_named_although_its_links_up_carry_the_same_flows():
