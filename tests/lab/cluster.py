@@ -121,7 +121,11 @@ class Cluster:
     def finish(self) -> dict[int, dict[str, str]]:
         """Let it train to its end; the loss of each step of each rank."""
         self.slow.unlink()
-        eventually("it ends", lambda: all("final" in "".join(v[-1:]) for v in losses(self.out).values()), 120)
+        # Only a standstill fails: how long all steps take depends on the machine's load.
+        seen = losses(self.out)
+        while not all("final" in "".join(lines[-1:]) for lines in seen.values()):
+            eventually("it trains on", lambda before=seen: losses(self.out) != before, 120, 0.2)
+            seen = losses(self.out)
         return by_step(self.out)
 
 
