@@ -7,6 +7,7 @@
 
 #include "addresses.h"
 #include "take.h"
+#include "verbs_calls.h"
 
 namespace cwsnap {
 namespace {

@@ -5,6 +5,7 @@
 #include "control.h"
 #include "gate.h"
 #include "rescue.h"
+#include "verbs_calls.h"
 
 namespace cwsnap {
 namespace {

@@ -99,18 +99,6 @@ int call_driver(const char* name, Arguments... arguments) {
   return function ? reinterpret_cast<int (*)(Arguments...)>(function)(arguments...) : 0;
 }
 
-void* verbs_symbol(const char* name) {
-  static std::atomic<void*> library;
-  if (!library) library = loaded(getenv("NCCL_IBVERBS_LIB"));
-  return library ? dlsym(library, name) : nullptr;
-}
-
-std::string call_verbs(const char* name) {
-  char why[512] = "";
-  const auto function = reinterpret_cast<int (*)(char*, size_t)>(verbs_symbol(name));
-  return function && function(why, sizeof why - 1) ? std::string("RDMA devices: ") + why : "";
-}
-
 }  // namespace
 
 void* nccl_symbol(const char* name) {
@@ -183,23 +171,5 @@ bool cuda::capturing(Stream stream) {
   int status = 0;
   return stream && function && !function(stream, &status) && status;  // the null stream can't capture
 }
-
-void verbs::offer() {
-  Dl_info self;
-  if (!nccl_symbol(kLandmark) || !dladdr(kLandmark, &self)) return;
-  [[maybe_unused]] static const bool chosen = [&] {
-    const std::string own = self.dli_fname, path = own.substr(0, own.rfind('/') + 1) + "libcwverbs.so";
-    void* library = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL);
-    if (!library) return false;
-    const auto choose = reinterpret_cast<int (*)(void*)>(dlsym(library, "cw_verbs_choose"));
-    if (choose && choose(nccl)) return true;
-    dlclose(library);
-    return false;
-  }();
-}
-
-bool verbs::in_use() { return verbs_symbol("cw_verbs_down"); }
-std::string verbs::down() { return call_verbs("cw_verbs_down"); }
-std::string verbs::up() { return call_verbs("cw_verbs_up"); }
 
 }  // namespace cwsnap

@@ -1,4 +1,4 @@
-// Calls into the real libraries: NCCL, the CUDA driver, our verbs library. We use only what the job has loaded.
+// Calls into the real libraries: NCCL and the CUDA driver. We use only what the job has loaded.
 #pragma once
 
 #include <atomic>
@@ -63,14 +63,5 @@ bool is_busy(Stream);
 void destroy(Stream);
 bool capturing(Stream);
 }  // namespace cuda
-
-namespace verbs {
-// Lets libcwverbs.so turn InfiniBand on, if this NCCL is certain to use it. Call it before each init.
-void offer();
-bool in_use();
-// These return why they failed, or nothing.
-std::string down();
-std::string up();
-}  // namespace verbs
 
 }  // namespace cwsnap

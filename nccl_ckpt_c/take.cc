@@ -6,6 +6,7 @@
 
 #include "addresses.h"
 #include "threads.h"
+#include "verbs_calls.h"
 
 namespace cwsnap {
 namespace {
