@@ -17,6 +17,14 @@ enum {
 	FAKE_BEGIN_OUT, FAKE_COMPLETE_OUT, FAKE_BEGIN_IN, FAKE_COMPLETE_IN,
 };
 
+/* What a process may have of other processes' GPU memory. The lock succeeds with each (fake_process.c). */
+enum fake_sharing {
+	FAKE_IMPORT,     /* from cuMemImportFromShareableHandle, until it is released and unmapped */
+	FAKE_MULTICAST,  /* a multicast object, likewise */
+	FAKE_IPC_IMPORT, /* from cuIpcOpenMemHandle, until it is closed */
+	FAKE_SHARINGS,
+};
+
 struct fake_process {
 	uint64_t magic;
 	int32_t state, thread, rank;
@@ -24,7 +32,7 @@ struct fake_process {
 	uint32_t asked, answered; /* numbers of requests */
 	int32_t call, result;
 	uint32_t limit_ms;
-	uint32_t communicators; /* NCCL's: while one lives, the lock fails */
+	uint32_t shared[FAKE_SHARINGS]; /* how many of each kind are alive */
 	uint64_t bytes; /* of GPU memory */
 	uint8_t gpu[16];
 };
@@ -34,6 +42,9 @@ extern pthread_mutex_t fake_calls;
 
 /* Makes the caller a CUDA process with the device file `path` and `bytes` at GPU_MEMORY. */
 volatile struct fake_process *fake_process_start(const char *path, uint64_t bytes, unsigned int poll_us);
+
+/* Counts objects of a kind that the process has got, or, if `more` is negative, given up. */
+void fake_process_shares(enum fake_sharing kind, int more);
 
 /* Does what the file that `variable` names says about this call; returns the error to report, or 0. */
 int fake_fault(const char *variable, const char *call, int pid, int rank);

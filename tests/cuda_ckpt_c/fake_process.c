@@ -12,6 +12,12 @@
  *
  * No device of a machine without a GPU can be mapped, so regular files play that part (tests/fake_gpu.py, `mapped`).
  * Unless FAKE_CUDA_MAPPED names them, the process has one descriptor, no socket, and maps no device.
+ *
+ * Shared GPU memory fails as gVisor's authors measured on driver 610, and a user on 595. The lock always succeeds.
+ *
+ *   an export                                    does no harm
+ *   an import, mapped or not                     the checkpoint succeeds; every restore returns "invalid argument"
+ *   a multicast object, an import by legacy IPC  the checkpoint never returns (NVIDIA/nccl#2340)
  */
 #define _GNU_SOURCE
 #include "cuda_abi.h"
@@ -42,6 +48,7 @@ static char numbered_device[32];
 static int numbered;
 static uint64_t *host_copy;
 static int descriptors[12], opened;
+static int checkpointed_with_imports;
 pthread_mutex_t fake_calls = PTHREAD_MUTEX_INITIALIZER;
 
 static void must(int ok, const char *what)
@@ -150,9 +157,15 @@ static int obey(int call)
 	/* A guess: the header does not say what a restore of the other kind does. */
 	if ((call == FAKE_RESTORE && !host_copy) || (call == FAKE_BEGIN_IN && host_copy))
 		return CUDA_ERROR_INVALID_VALUE;
+	if ((call == FAKE_RESTORE || call == FAKE_BEGIN_IN) && checkpointed_with_imports)
+		return CUDA_ERROR_INVALID_VALUE;
+	if (call == FAKE_CHECKPOINT || call == FAKE_BEGIN_OUT) {
+		if (self->shared[FAKE_MULTICAST] || self->shared[FAKE_IPC_IMPORT])
+			for (;;)
+				pause();
+		checkpointed_with_imports = self->shared[FAKE_IMPORT] > 0;
+	}
 	if (call == FAKE_LOCK) {
-		if (self->communicators)
-			return 801; /* CUDA_ERROR_NOT_SUPPORTED */
 		if (lock())
 			return CUDA_ERROR_NOT_READY;
 		self->state = CU_PROCESS_STATE_LOCKED;
@@ -207,6 +220,12 @@ static void listen_as_driver(void)
 	int length = sprintf(name.sun_path + 1, "cuda-uvmfd-%lu-%d", pids.st_ino, getpid());
 	must(!bind(fd, (struct sockaddr *)&name, offsetof(struct sockaddr_un, sun_path) + length + 2) && !listen(fd, 128),
 	     "cuda-uvmfd");
+}
+
+void fake_process_shares(enum fake_sharing kind, int more)
+{
+	if (self)
+		__atomic_add_fetch(&self->shared[kind], more, __ATOMIC_SEQ_CST);
 }
 
 static void end_cuda_in_child(void)

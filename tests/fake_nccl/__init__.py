@@ -2,8 +2,9 @@
 
 The NCCL moves real bytes over TCP, on asynchronous streams, and completes no call before its peers have made
 theirs. Like NCCL it keeps its first address, serves each unique id once from a thread with a listening
-socket, and calls some of its own exports. A living communicator has threads and a file in /dev/shm, and makes
-the fake driver's lock fail. Stale handles and calls that don't match print `fake NCCL: misuse`.
+socket, and calls some of its own exports. A living communicator has threads and a file in /dev/shm, and
+counts as imported GPU memory, with which the fake driver's restore fails. Stale handles and calls that don't
+match print `fake NCCL: misuse`.
 
 Also like NCCL: ranks meet over one NIC, whatever the plugin uses; a blocking communicator connects two ranks
 in the first call that needs it, and holds the caller there (but see NCCL_RUNTIME_CONNECT); Destroy waits for

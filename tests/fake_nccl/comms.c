@@ -58,7 +58,7 @@ static void release(struct comm *comm)
 	close(comm->cancel);
 	close(comm->file);
 	comm->dead = true;
-	fake_cuda_communicators(-1);
+	fake_process_shares(FAKE_IMPORT, -1);
 }
 
 int started(struct comm *comm)
@@ -90,7 +90,7 @@ static int create(struct comm **made, int size, unique_id id, int rank, const st
 		return complain(INVALID_ARGUMENT, "misuse: wrong rank, size or configuration");
 	fake_cuda_call();
 	fake_cuda_wait = fake_stream_wait;
-	fake_cuda_communicators(1);
+	fake_process_shares(FAKE_IMPORT, 1); /* as NCCL's buffers of a neighbouring GPU */
 	cuCtxGetCurrent(&context);
 	struct comm *comm = malloc(sizeof(*comm));
 	*comm = (struct comm){ .rank = rank, .size = size, .id = id, .device = (intptr_t)context - 1, .starting = true,

@@ -4,7 +4,6 @@
 #define INVALID_CONTEXT 201
 
 void (*fake_cuda_wait)(void *stream);
-static volatile struct fake_process *process;
 static __thread void *current;
 
 int fake_rank(void)
@@ -22,7 +21,7 @@ static void start(void)
 	const char *device = getenv("FAKE_CUDA_DEVICE");
 
 	if (device)
-		process = fake_process_start(device, GPU_BYTES, 4000);
+		fake_process_start(device, GPU_BYTES, 4000);
 }
 
 void fake_cuda_call(void)
@@ -33,12 +32,6 @@ void fake_cuda_call(void)
 	current = current ?: CONTEXT_OF(0);
 	pthread_mutex_lock(&fake_calls);
 	pthread_mutex_unlock(&fake_calls);
-}
-
-void fake_cuda_communicators(int more)
-{
-	if (process)
-		__atomic_add_fetch(&process->communicators, more, __ATOMIC_SEQ_CST);
 }
 
 int cuCtxGetCurrent(void **context)

@@ -24,7 +24,6 @@
 
 /* cuda.c */
 extern void (*fake_cuda_wait)(void *stream);
-void fake_cuda_communicators(int more);
 int fake_rank(void);
 int fake_nccl_fault(const char *call);
 

@@ -7,6 +7,7 @@ shows nothing about the driver, GPUDirect, NVLS or speed.
 `python -m tests.real_nccl` downloads the archive and CUDA's headers into a cache that clones share.
 
 FAKE_CUDA_DEVICE  a device file: with its first CUDA call the process becomes one of the fake driver's
+FAKE_CUDA_VERSION from 99000 on, cuGetProcAddress has a made-up variant of an import (lookup.cc)
 FAKE_NCCL_TRACE   a folder: each collective or transfer adds a numbered line to the file named as $RANK
 FAKE_NCCL_SHM_TAG four letters with which the names of NCCL's files in /dev/shm begin (shm_names.cc)
 """
@@ -110,7 +111,7 @@ def _link(folder: Path) -> None:
     shared = ("-shared", "-fPIC", "-O1", "-Wno-unused-parameter")
     includes = (f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-isystem", str(_UNPACKED / "include"))
     process = compile_c([fake_gpu.HERE / "fake_process.c"], folder / "process.o", "-c", "-fPIC", *includes)
-    sources = [HERE / f"{name}.cc" for name in ("gpu", "driver", "runtime", "kernel")]
+    sources = [HERE / f"{name}.cc" for name in ("gpu", "driver", "runtime", "kernel", "lookup")]
     # Without -Bsymbolic, torch's empty libcudart would answer the stand-in's calls of its own functions.
     soname = "-Wl,-soname,libcuda.so.1,-Bsymbolic-functions"
     cuda = compile_cc(sources, folder / "libcuda.so.1", str(process), *shared, *includes, soname)
@@ -143,6 +144,13 @@ def libraries() -> list[Path]:
                 _link(new)
                 new.rename(folder)
     return sorted(folder.glob("lib*.so.[0-9]"))
+
+
+def compile_job(sources: list[Path], target: Path, *options: str) -> Path:
+    """Compile C that includes cuda.h, and link it to the stand-in for CUDA."""
+    cuda = libraries()[0].with_name("libcuda.so.1")
+    headers = ("-isystem", str(_UNPACKED / "include"))
+    return compile_c(sources, target, *headers, str(cuda), f"-Wl,-rpath,{cuda.parent}", "-ldl", *options)
 
 
 def build(folder: Path) -> dict[str, Path]:

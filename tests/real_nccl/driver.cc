@@ -4,8 +4,10 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <cstring>
 #include <map>
 #include <mutex>
+#include <string>
 
 #include "gpu.h"
 
@@ -28,6 +30,27 @@ Reference reference_of(CUmemGenericAllocationHandle handle) {
   const std::lock_guard lock(handles_mutex);
   return handles.find(handle)->second;
 }
+
+CUmemAllocationProp on_device() {
+  CUmemAllocationProp properties{};
+  properties.location.type = CU_MEM_LOCATION_TYPE_DEVICE;
+  return properties;
+}
+
+constexpr char kMulticastName[] = "fake-gpu-multicast";
+
+bool is_multicast(int fd) {
+  char target[64] = "";
+  const std::string link = "/proc/self/fd/" + std::to_string(fd);
+  return readlink(link.c_str(), target, sizeof(target) - 1) > 0 && strstr(target, kMulticastName);
+}
+
+// The content of a CUipcMemHandle.
+struct IpcHandle {
+  pid_t pid;
+  int fd;
+  size_t bytes;
+};
 
 CUcontext context_of(int device) { return reinterpret_cast<CUcontext>(intptr_t{device} + 1); }
 void* pointer(CUdeviceptr address) { return reinterpret_cast<void*>(address); }
@@ -166,20 +189,85 @@ CUresult cuMemGetAllocationPropertiesFromHandle(CUmemAllocationProp* to, CUmemGe
 CUresult cuMemExportToShareableHandle(void* fd, CUmemGenericAllocationHandle handle, CUmemAllocationHandleType,
                                       unsigned long long) {
   gpu::enter();
-  reference_of(handle)->share();
   return reply(static_cast<int*>(fd), fcntl(reference_of(handle)->fd, F_DUPFD_CLOEXEC, 0));
 }
 
 CUresult cuMemImportFromShareableHandle(CUmemGenericAllocationHandle* to, void* fd, CUmemAllocationHandleType) {
   gpu::enter();
-  CUmemAllocationProp properties{};
-  properties.location.type = CU_MEM_LOCATION_TYPE_DEVICE;
   const int own = fcntl(static_cast<int>(reinterpret_cast<intptr_t>(fd)), F_DUPFD_CLOEXEC, 0);
   if (own < 0) return CUDA_ERROR_INVALID_VALUE;
-  const auto physical = std::make_shared<gpu::Physical>(own, properties);
-  physical->share();
+  const fake_sharing kind = is_multicast(own) ? FAKE_MULTICAST : FAKE_IMPORT;
+  return reply(to, handle_for(std::make_shared<gpu::Physical>(own, on_device(), kind)));
+}
+
+// Multicast objects can be made, shared, mapped and released. Writes to them reach no member's memory.
+
+CUresult cuMulticastGetGranularity(size_t* to, const CUmulticastObjectProp*, CUmulticastGranularity_flags) {
+  return reply(to, kGranularity);
+}
+
+CUresult cuMulticastCreate(CUmemGenericAllocationHandle* to, const CUmulticastObjectProp* properties) {
+  gpu::enter();
+  if (!properties || !properties->size) return CUDA_ERROR_INVALID_VALUE;
+  const int fd = memfd_create(kMulticastName, MFD_CLOEXEC);
+  const auto physical = std::make_shared<gpu::Physical>(fd, on_device(), FAKE_MULTICAST);
+  if (ftruncate(fd, static_cast<off_t>(properties->size))) return CUDA_ERROR_OUT_OF_MEMORY;
   return reply(to, handle_for(physical));
 }
+
+CUresult cuMulticastAddDevice(CUmemGenericAllocationHandle, CUdevice) { return CUDA_SUCCESS; }
+CUresult cuMulticastBindMem(CUmemGenericAllocationHandle, size_t, CUmemGenericAllocationHandle, size_t, size_t,
+                            unsigned long long) {
+  return CUDA_SUCCESS;
+}
+CUresult cuMulticastUnbind(CUmemGenericAllocationHandle, CUdevice, size_t, size_t) { return CUDA_SUCCESS; }
+
+// Legacy IPC. Unlike the real driver, this lets a process open its own handle, so that a test needs no second one.
+// It makes no /dev/shm/cuda.shm.*: users have seen that file beside IPC, but nobody promises it.
+
+CUresult cuIpcGetMemHandle(CUipcMemHandle* to, CUdeviceptr address) {
+  gpu::enter();
+  auto found = gpu::find(pointer(address));
+  if (!found || found->on_host) return CUDA_ERROR_INVALID_VALUE;
+  if (!found->physical) {  // private memory until now
+    const int fd = memfd_create("fake-gpu-memory", MFD_CLOEXEC);
+    found->physical = std::make_shared<gpu::Physical>(fd, on_device());
+    if (write(fd, pointer(found->start), found->bytes) != static_cast<ssize_t>(found->bytes) ||
+        mmap(pointer(found->start), found->bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, fd, 0) == MAP_FAILED)
+      return CUDA_ERROR_OUT_OF_MEMORY;
+    gpu::add(*found);
+  }
+  const IpcHandle handle{getpid(), found->physical->fd, found->bytes};
+  *to = {};
+  memcpy(to->reserved, &handle, sizeof(handle));
+  return CUDA_SUCCESS;
+}
+
+CUresult cuIpcOpenMemHandle(CUdeviceptr* to, CUipcMemHandle opaque, unsigned) {
+  gpu::enter();
+  IpcHandle handle;
+  memcpy(&handle, opaque.reserved, sizeof(handle));
+  const std::string path = "/proc/" + std::to_string(handle.pid) + "/fd/" + std::to_string(handle.fd);
+  const int fd = open(path.c_str(), O_RDWR | O_CLOEXEC);
+  if (fd < 0) return CUDA_ERROR_INVALID_HANDLE;
+  const auto physical = std::make_shared<gpu::Physical>(fd, on_device(), FAKE_IPC_IMPORT);
+  void* const start = mmap(nullptr, handle.bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+  if (start == MAP_FAILED) return CUDA_ERROR_MAP_FAILED;
+  gpu::add({reinterpret_cast<uintptr_t>(start), handle.bytes, false, physical});
+  return reply(to, reinterpret_cast<uintptr_t>(start));
+}
+
+CUresult cuIpcCloseMemHandle(CUdeviceptr address) {
+  gpu::enter();
+  const auto found = gpu::find(pointer(address));
+  if (!found || found->start != address || !found->physical || found->physical->sharing != FAKE_IPC_IMPORT)
+    return CUDA_ERROR_INVALID_VALUE;
+  gpu::remove(pointer(address));
+  munmap(pointer(address), found->bytes);
+  return CUDA_SUCCESS;
+}
+
+// Pointers.
 
 // Test jobs pass plain host memory to NCCL, which then counts as an allocation of one page.
 CUresult cuMemGetAddressRange(CUdeviceptr* start, size_t* bytes, CUdeviceptr address) {

@@ -10,10 +10,6 @@
 #include <thread>
 #include <vector>
 
-extern "C" {
-#include "fake.h"
-}
-
 namespace gpu {
 
 thread_local int current = -1;
@@ -22,8 +18,6 @@ namespace {
 
 constexpr uint64_t kDriverBytes = 65536;  // GPU_BYTES of tests/fake_nccl/api.h
 constexpr unsigned kDriverPollUs = 4000, kQuickPolls = 40, kQuickPollUs = 25, kSlowPollUs = 400;
-
-volatile fake_process* process;
 
 // Never destroyed: threads still use them at exit.
 struct Streams {
@@ -68,8 +62,7 @@ void run_streams() {
 void enter() {
   static std::once_flag once;
   std::call_once(once, [] {
-    if (const char* device = getenv("FAKE_CUDA_DEVICE"))
-      process = fake_process_start(device, kDriverBytes, kDriverPollUs);
+    if (const char* device = getenv("FAKE_CUDA_DEVICE")) fake_process_start(device, kDriverBytes, kDriverPollUs);
   });
   current = std::max(current, 0);
   pthread_mutex_lock(&fake_calls);
@@ -127,12 +120,13 @@ void wait_for_all_streams() {
   for (void* stream : busy) wait_for(mark(stream));
 }
 
-void Physical::share() {
-  if (!shared.exchange(true) && process) __atomic_add_fetch(&process->communicators, 1, __ATOMIC_SEQ_CST);
+Physical::Physical(int fd, const CUmemAllocationProp& properties, std::optional<fake_sharing> sharing)
+    : fd(fd), properties(properties), sharing(sharing) {
+  if (sharing) fake_process_shares(*sharing, 1);
 }
 
 Physical::~Physical() {
-  if (shared && process) __atomic_sub_fetch(&process->communicators, 1, __ATOMIC_SEQ_CST);
+  if (sharing) fake_process_shares(*sharing, -1);
   close(fd);
 }
 

@@ -8,6 +8,10 @@
 #include <memory>
 #include <optional>
 
+extern "C" {
+#include "fake.h"
+}
+
 namespace gpu {
 
 constexpr int kCount = 8, kVersion = 13000;
@@ -38,21 +42,19 @@ Task nccl_kernel(const void* arguments);
 
 // What cuMemCreate makes: a memfd, so that ranks can share it.
 struct Physical {
-  Physical(int fd, const CUmemAllocationProp& properties) : fd(fd), properties(properties) {}
+  Physical(int fd, const CUmemAllocationProp& properties, std::optional<fake_sharing> sharing = {});
   ~Physical();
-  // From now on the fake driver refuses to lock the process, as the real one fails with shared memory.
-  void share();
 
   const int fd;
   const CUmemAllocationProp properties;
-  std::atomic<bool> shared{false};
+  const std::optional<fake_sharing> sharing;  // what the fake driver counts it as while it lives
 };
 
 struct Allocation {
   uintptr_t start;
   size_t bytes;
   bool on_host;
-  std::shared_ptr<Physical> physical;  // null unless cuMemMap made it
+  std::shared_ptr<Physical> physical;  // null unless cuMemMap made it, or legacy IPC shares it
 };
 
 void add(Allocation allocation);

@@ -49,6 +49,14 @@ cudaError_t deallocate(void* start) {
   return found && !munmap(start, found->bytes) ? cudaSuccess : cudaErrorInvalidValue;
 }
 
+// Calls a function of the driver by the address that cuGetProcAddress gives. Both APIs number their errors alike.
+template <typename... Arguments>
+cudaError_t call_driver(const char* name, Arguments... arguments) {
+  void* function = nullptr;
+  cudaGetDriverEntryPointByVersion(name, &function, gpu::kVersion, 0, nullptr);
+  return static_cast<cudaError_t>(reinterpret_cast<CUresult (*)(Arguments...)>(function)(arguments...));
+}
+
 // NCCL clears many MiB that it never uses: they should not cost memory.
 void fill(void* start, int value, size_t bytes) {
   const auto found = gpu::find(start);
@@ -101,12 +109,14 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* to, int) {
   return cudaSuccess;
 }
 
-// Callers ask by plain names, where cuda.h has renamed some functions.
-cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** to, unsigned, unsigned long long,
+// As NVIDIA's runtime does, this asks dlsym for cuGetProcAddress, and that for all other functions.
+cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** to, unsigned version, unsigned long long flags,
                                              cudaDriverEntryPointQueryResult* status) {
-  static void* const self = dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD);
-  *to = dlsym(self, (name + std::string("_v2")).c_str()) ?: dlsym(self, name);
-  if (status) *status = *to ? cudaDriverEntryPointSuccess : cudaDriverEntryPointSymbolNotFound;
+  static void* const driver = dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD);
+  static const auto look_up = reinterpret_cast<decltype(&cuGetProcAddress_v2)>(dlsym(driver, "cuGetProcAddress_v2"));
+  CUdriverProcAddressQueryResult found;
+  if (look_up(name, to, static_cast<int>(version), flags, &found) != CUDA_SUCCESS) return cudaErrorInvalidValue;
+  if (status) *status = static_cast<cudaDriverEntryPointQueryResult>(found);
   return cudaSuccess;
 }
 
@@ -142,6 +152,14 @@ cudaError_t cudaHostUnregister(void* start) {
   return entered();
 }
 cudaError_t cudaHostGetDevicePointer(void** to, void* address, unsigned) { return give(to, address); }
+
+cudaError_t cudaIpcGetMemHandle(cudaIpcMemHandle_t* to, void* start) {
+  return call_driver("cuIpcGetMemHandle", to, start);
+}
+cudaError_t cudaIpcOpenMemHandle(void** to, cudaIpcMemHandle_t handle, unsigned flags) {
+  return call_driver("cuIpcOpenMemHandle", to, handle, flags);
+}
+cudaError_t cudaIpcCloseMemHandle(void* start) { return call_driver("cuIpcCloseMemHandle", start); }
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* to, const void* address) {
   const auto found = gpu::find(address);
@@ -268,7 +286,7 @@ cudaError_t cudaGetDriverEntryPoint(const char* name, void** to, unsigned long l
   return cudaGetDriverEntryPointByVersion(name, to, gpu::kVersion, flags, status);
 }
 
-// NCCL links these, for graphs and legacy IPC. The label avoids a clash with the header's declaration.
+// NCCL links these, mostly for graphs. The label avoids a clash with the header's declaration.
 #define UNSUPPORTED(name)                                               \
   cudaError_t unsupported_##name() __asm__(#name);                      \
   cudaError_t unsupported_##name() {                                    \
@@ -280,9 +298,6 @@ UNSUPPORTED(cudaGraphAddDependencies)
 UNSUPPORTED(cudaGraphAddDependencies_v2)
 UNSUPPORTED(cudaGraphAddEventRecordNode)
 UNSUPPORTED(cudaGraphRetainUserObject)
-UNSUPPORTED(cudaIpcCloseMemHandle)
-UNSUPPORTED(cudaIpcGetMemHandle)
-UNSUPPORTED(cudaIpcOpenMemHandle)
 UNSUPPORTED(cudaMemcpyBatchAsync)
 UNSUPPORTED(cudaStreamUpdateCaptureDependencies)
 UNSUPPORTED(cudaStreamUpdateCaptureDependencies_v2)

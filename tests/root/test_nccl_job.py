@@ -126,13 +126,13 @@ def test_a_hidden_communicator_is_found_after_down(job: NcclJob) -> None:
 
 
 @pytest.mark.slow
-def test_the_driver_refuses_a_hidden_communicator(job: NcclJob) -> None:
+def test_a_hidden_communicator_is_refused_since_the_driver_would_lose_the_job(job: NcclJob) -> None:
     job.use_stand_in()
     job.start("hidden")
     job.take_fails(3, "nccl-refused", "/dev/shm/nccl-")
-    forced = job.engine.run(*TAKE, "--force")
-    assert forced.code == 4 and "CUDA_ERROR_NOT_SUPPORTED" in forced.out, forced
     job.trains()
+    forced = job.engine.run(*TAKE, "--force")
+    assert forced.code == 10 and "CUDA_ERROR_INVALID_VALUE" in forced.out, forced
 
 
 def test_a_window_is_refused_before_the_cut(job: NcclJob) -> None:
