@@ -32,6 +32,19 @@ NEEDED = {
     "NCCL_RUNTIME_CONNECT": "0",
 }
 
+FRAMEWORK_SWITCHES = {
+    # vLLM's all-reduces through FlashInfer and through torch's symmetric memory (its cuda_communicator.py).
+    "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
+    "VLLM_ALLREDUCE_USE_SYMM_MEM": "0",
+    # With decode context parallelism vLLM uses symmetric memory wherever it can (its cp_common.py).
+    "VLLM_USE_DIRECT_DCP_A2A": "0",
+    "VLLM_USE_DIRECT_DCP_Q_GATHER": "0",
+    "VLLM_USE_DIRECT_DCP_KV_GATHER": "0",
+}
+"""The variables with which a framework uses NCCL where it would by default share GPU memory by itself, which
+no take can restore. A variable that turns off a user's monitoring does not belong here.
+"""
+
 WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
 """The environment variable that asks a node to preload our NCCL wrapper into the job, since only the node
 knows the library's path. Older agents ignore it.
@@ -44,14 +57,14 @@ creates after a restore fail or wait forever.
 
 
 def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the NCCL and torch environment variables that a tree of a GPU job needs in order to be taken and
+    """Return the variables of NCCL and of frameworks that a tree of a GPU job needs in order to be taken and
     restored, except those that `environment` already sets.
 
     NCCL_HOSTID is among them, with another value for each tree. NCCL recognizes ranks on the same host by a
     hash that it keeps across a restore. On new nodes, ranks on different hosts could otherwise seem to share
     one, and exchange wrong data (NVIDIA/nccl#2348).
     """
-    wanted = {**NEEDED, "NCCL_HOSTID": f"{job}-{tree}"}
+    wanted = {**NEEDED, **FRAMEWORK_SWITCHES, "NCCL_HOSTID": f"{job}-{tree}"}
     return {name: value for name, value in wanted.items() if name not in environment}
 
 

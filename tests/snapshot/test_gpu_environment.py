@@ -10,7 +10,7 @@ from cw_snapshot.cli.base.start_options import _gpu_note
 from cw_snapshot.coordinator.cluster.jobs import _start_request
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 
 
 def test_the_node_names_the_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,6 +30,15 @@ def test_the_node_names_the_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert with_libraries({"VLLM_NCCL_SO_PATH": "mine"})["VLLM_NCCL_SO_PATH"] == "mine"
     sanitized = with_libraries({"LD_PRELOAD": "/lib/libasan.so.8 libnccl.so.2"})
     assert sanitized["LD_PRELOAD"] == f"/lib/libasan.so.8:{tmp_path}/libcwnccl.so:libnccl.so.2"
+
+
+def test_vllm_is_kept_from_sharing_gpu_memory_unless_the_user_has_chosen() -> None:
+    wanted = StartRequest("llama", ["train"], {}, gpu=True)
+    record = ClusterJob("llama", 0, ["n1"], ["train"], "")
+    chosen = {"VLLM_ALLREDUCE_USE_SYMM_MEM": "1"}
+    sent = _start_request(wanted, record, 0, "10.0.0.1", "eth0", chosen).environment
+    assert (sent["VLLM_ALLREDUCE_USE_FLASHINFER"], sent["VLLM_ALLREDUCE_USE_SYMM_MEM"]) == ("0", "1")
+    assert for_snapshots("llama", 0, {})["VLLM_ALLREDUCE_USE_SYMM_MEM"] == "0"
 
 
 @pytest.mark.parametrize(
