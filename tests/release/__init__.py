@@ -17,6 +17,8 @@ class Release:
     """Those of `scenario.py` that it can run."""
     dependencies: tuple[str, ...] = ()
     """Those that we no longer have. Only recording needs them: it imports every module."""
+    lacks: tuple[str, ...] = ()
+    """The parts of `record.py` that it does not have."""
 
     def __str__(self) -> str:
         return self.commit
@@ -29,10 +31,17 @@ class Release:
         return json.loads((self.folder / f"{name}.json").read_text())
 
 
+_SINCE_THE_THIRD = ("metrics", "plugins", "chart", "tensors", "repository", "store")
+_SCENARIOS = ("local", "maintenance", "nodes", "failures", "diagnostics")
 RELEASES = (
-    Release("2a5e9ea", ("local", "nodes"), dependencies=("obstore<0.13",)),
-    Release("97428dd", ("local", "maintenance", "nodes", "failures", "diagnostics")),
+    Release("2a5e9ea", ("local", "nodes"), dependencies=("obstore<0.13",), lacks=_SINCE_THE_THIRD),
+    Release("97428dd", _SCENARIOS, lacks=_SINCE_THE_THIRD),
+    Release("56b7c01c", (*_SCENARIOS, "administration", "network")),
 )
 """The oldest first. To add one, list it here and record it."""
 PROTOCOL_4 = "bca6b82"
 """The last commit whose agents speak protocol 4."""
+
+
+def releases_with(part: str) -> list[Release]:
+    return [release for release in RELEASES if part not in release.lacks]

@@ -26,5 +26,11 @@ def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 @shared
+def second(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return built_release(RELEASES[1].commit, tmp_path_factory.mktemp("second"))
+
+
+@pytest.fixture(scope="session")
+@shared
 def newest(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built_release(RELEASES[-1].commit, tmp_path_factory.mktemp("newest"))

@@ -33,8 +33,13 @@ def output_of(*words: str | Path, exits: int | None = 0, **options: Any) -> str:
     return done.stdout
 
 
+def program_output(python: Path, name: str, *words: str | Path, **options: Any) -> str:
+    """Run a program of this folder with the cw-snapshot of an interpreter."""
+    return output_of(python, "-I", Path(__file__).with_name(f"{name}.py"), *words, **options)
+
+
 def surface_of(python: Path) -> Any:
-    return json.loads(output_of(python, "-I", Path(__file__).with_name("surface.py")))
+    return json.loads(program_output(python, "surface"))
 
 
 @dataclass(frozen=True)
@@ -69,10 +74,10 @@ class Command:
         self("repo init")
 
     @contextmanager
-    def lab(self, nodes: int = 2) -> Iterator[labs.Lab]:
+    def lab(self, *options: str, nodes: int = 2) -> Iterator[labs.Lab]:
         """Nodes whose agents are of this version."""
         name = f"test{os.getpid()}"
-        self("lab up", "--lab", name, "--nodes", str(nodes), "--nics", "1")
+        self("lab up", "--lab", name, "--nodes", str(nodes), "--nics", "1", *options)
         try:
             self.engine.environment["CW_SNAPSHOT_CLUSTER"] = str(labs.find(name).cluster_file)
             yield labs.find(name)

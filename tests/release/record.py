@@ -1,6 +1,8 @@
 """Writes golden/COMMIT by running that release: `.venv/bin/python -m tests.release.record COMMIT`, as root.
 
-Run it for a new release, and after extending a scenario. Never edit the golden files to make a test pass.
+Run it for a new release. After extending a part, name it behind COMMIT, and the others stay as they are.
+The part `chart` needs the helm of `scripts/kubernetes --install`.
+Never edit the golden files to make a test pass.
 """
 
 from __future__ import annotations
@@ -11,12 +13,14 @@ import shutil
 import socket
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
 from tests.engine import Engine
-from tests.release import RELEASES, STAND_IN, Release, scenario
+from tests.kubernetes.cluster import PROGRAMS
+from tests.release import RELEASES, STAND_IN, Release, chart, scenario
 from tests.release.installation import Command, Installation, build_release, output_of, surface_of
 
 
@@ -26,7 +30,8 @@ def write(release: Release, name: str, document: Any) -> None:
 
 def keep_state(release: Release, engine: Engine) -> None:
     """Add a state folder to the golden one, without what names this machine."""
-    for path in (*engine.state.rglob("*.json*"), *engine.state.rglob("output.log")):
+    patterns = ("**/*.json*", "**/output.log", "running/**/*")
+    for path in filter(Path.is_file, (path for one in patterns for path in engine.state.glob(one))):
         text = path.read_text().replace(str(engine.folder), STAND_IN)
         text = text.replace(json.dumps(socket.gethostname()), '"host"')
         text = re.sub(r'"boot": "[^"]*"', '"boot": "00000000-0000-0000-0000-000000000000"', text)
@@ -36,38 +41,70 @@ def keep_state(release: Release, engine: Engine) -> None:
         copy.write_text(text)
 
 
-def record(release: Release) -> None:
-    with ExitStack() as stack:
+class Recording:
+    """Runs a release that `build_release` has left in `source`. `PARTS` lists what it can record."""
 
-        def folder() -> Path:
-            return Path(stack.enter_context(tempfile.TemporaryDirectory()))
-
-        python = Installation(folder(), build_release(folder(), release.commit, whole=True)).python
+    def __init__(self, release: Release, source: Path, stack: ExitStack) -> None:
+        self.release = release
+        self._source = source
+        self._stack = stack
+        self._python = Installation(self._folder(), source).python
         for name in release.dependencies:
-            output_of(python, "-m", "pip", "install", name)
+            output_of(self._python, "-m", "pip", "install", name)
 
-        def fresh() -> Command:
-            cw = Command(python, Engine(folder()))
-            stack.callback(cw.engine.clean_up)
-            cw.new_repository()
-            return cw
+    def _folder(self) -> Path:
+        return Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
 
-        shutil.rmtree(release.folder, ignore_errors=True)
-        release.folder.mkdir()
-        for name, part in surface_of(python).items():
-            if name != "words":
-                write(release, name, part)
-        for table in (scenario.ON_ONE_MACHINE, scenario.IN_A_LAB, scenario.SLOW):
-            cw = fresh()
-            with nullcontext() if table is scenario.ON_ONE_MACHINE else cw.lab(nodes=3):
-                for name in filter(release.scenarios.__contains__, table):
-                    documents = table[name](cw).items()
-                    write(release, name, {step: sorted(set(scenario.shape(one))) for step, one in documents})
-            if table is not scenario.SLOW:
-                keep_state(release, cw.engine)
-        write(release, "state-as-read", scenario.read_golden_state(fresh(), release))
-        write(release, "config-as-read", scenario.settings_of_a_take(fresh()))
+    def _fresh(self) -> Command:
+        cw = Command(self._python, Engine(self._folder()))
+        self._stack.callback(cw.engine.clean_up)
+        cw.new_repository()
+        return cw
+
+    def surface(self) -> None:
+        for name, part in surface_of(self._python).items():
+            if name not in ("words", *self.release.lacks):
+                write(self.release, name, part)
+
+    def metrics(self) -> None:
+        write(self.release, "metrics", scenario.metric_facts(self._python))
+
+    def chart(self) -> None:
+        write(self.release, "chart", chart.value_facts(self._source))
+        write(self.release, "chart-effects", chart.value_effects(PROGRAMS / "helm", self._source))
+
+    def documents(self) -> None:
+        release = self.release
+        shutil.rmtree(release.folder / "state", ignore_errors=True)
+        for table in (scenario.ON_ONE_MACHINE, scenario.IN_A_LAB):
+            keep_state(release, self._run_scenarios(table).engine)
+        write(release, "state-as-read", scenario.read_golden_state(self._fresh(), release))
+        write(release, "config-as-read", scenario.settings_of_a_take(self._fresh()))
+
+    def diagnostics(self) -> None:
+        self._run_scenarios(scenario.SLOW)
+
+    def _run_scenarios(self, table: dict[str, Any]) -> Command:
+        cw = self._fresh()
+        with nullcontext() if table is scenario.ON_ONE_MACHINE else cw.lab(nodes=3):
+            for name in filter(self.release.scenarios.__contains__, table):
+                shapes = {step: sorted(set(scenario.shape(one))) for step, one in table[name](cw).items()}
+                write(self.release, name, shapes)
+        return cw
+
+
+PARTS = ("surface", "metrics", "chart", "documents", "diagnostics")
+
+
+def record(release: Release, parts: Sequence[str]) -> None:
+    with ExitStack() as stack:
+        source = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        recording = Recording(release, build_release(source, release.commit, whole=True), stack)
+        release.folder.mkdir(exist_ok=True)
+        for part in parts:
+            if part not in release.lacks:
+                getattr(recording, part)()
 
 
 if __name__ == "__main__":
-    record({release.commit: release for release in RELEASES}[sys.argv[1]])
+    record({release.commit: release for release in RELEASES}[sys.argv[1]], sys.argv[2:] or PARTS)

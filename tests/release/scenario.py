@@ -14,7 +14,7 @@ from typing import Any
 from cw_snapshot.lab import agents, labs
 from tests.engine import eventually
 from tests.release import GOLDEN, STAND_IN, Release
-from tests.release.installation import Command
+from tests.release.installation import TODAY, Command, program_output
 
 NODES = ("--nodes", "n1,n2")
 _TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
@@ -120,6 +120,42 @@ def maintenance(cw: Command) -> dict[str, Any]:
     return found
 
 
+def administration(cw: Command) -> dict[str, Any]:
+    """The commands that set up a cluster, and others that need no node. Follows `maintenance`."""
+    folder = cw.engine.folder
+    there, cluster = ("--dir", folder / "etc"), ("--cluster", folder / "etc/cluster.json")
+    cw("run", "--job-id", "ended", "--", "true")
+    cw("wait", "ended")
+    return {
+        "cluster init": cw("cluster init", *there),
+        "cluster issue": cw("cluster issue --port 1", *there, "n[1-2]=127.0.0.[1-2]"),
+        "cluster write": cw("cluster write --spares n2", *there),
+        "cluster check": cw("cluster check", cluster[1]),
+        "cluster drain": cw("cluster drain n1 --reason repair", *cluster),
+        "cluster nodes": cw("cluster nodes", *cluster),
+        "cluster resume": cw("cluster resume n1", *cluster),
+        "cluster rotate": cw("cluster rotate begin --force", *there),
+        "network plugin-path": cw("network plugin-path"),
+        "goodput --print-inputs": cw("goodput --print-inputs"),
+        "rm-job": cw("rm-job", "ended"),
+    }
+
+
+def network(cw: Command) -> dict[str, Any]:
+    """The commands that measure the network, and the status page. Needs a lab, and precedes `diagnostics`."""
+    nics, page = ("--nics", "eth0", *NODES), cw.engine.folder / "status.html"
+    return {
+        "network test": _blank(cw("network test", *nics, exits=None), keep=("schema", "paths")),
+        "network probe": _blank(cw("network probe --for 3s", *nics, exits=None), keep=("schema",)),
+        "network audit": _blank(cw("network audit --within 1m", *nics, exits=None), keep=("schema",)),
+        "network disable": cw("network disable eth0 --node n3"),
+        "network enable": cw("network enable eth0 --node n3"),
+        "lab reconnect": cw("lab reconnect", "n1", "eth0"),
+        "status-page": cw("status-page", "--output", page),
+        "goodput": cw("goodput --example hourly"),
+    }
+
+
 def failures(cw: Command) -> dict[str, Any]:
     """A job on n1 and n2 is watched by a policy, moved and recovered. Follows `live` in a lab of three."""
     folder, lab = cw.engine.folder, labs.find(f"test{os.getpid()}")
@@ -130,6 +166,8 @@ def failures(cw: Command) -> dict[str, Any]:
     found = {"lab drain": cw("lab drain", "n1"), "policy check": cw("policy check", policy)}
     with cw.running("policy run", policy, "--metrics-file", metrics):
         wanted = ("cw_snapshot_phase_seconds{", "cw_snapshot_sick_node{", "cw_snapshot_straggler{")
+        if cw.python == TODAY:  # older releases lack these, and the recording of a later one may have them
+            wanted += ("cannot_heal{", "witness_margin{", "certificate_expiry_timestamp_seconds{")
         eventually("all metrics", lambda: metrics.exists() and all(map(metrics.read_text().count, wanted)))
         found["metrics"] = metric_names(metrics.read_text())
         eventually("the hook has run", event.exists)
@@ -199,6 +237,12 @@ def metric_names(text: str) -> dict[str, Any]:
     return found
 
 
+def metric_facts(python: Path) -> dict[str, list[str]]:
+    """The type and labels of every metric that this interpreter's policy runner can export."""
+    found = metric_names(program_output(python, "metrics"))
+    return {name: [about.pop("kind"), *sorted(about)] for name, about in found.items()}
+
+
 def state_files(state: Path, whose: str = "state") -> dict[str, Any]:
     """The documents of a state folder, by the pattern of their paths. `live` has those of operations."""
     found: dict[str, Any] = {}
@@ -213,18 +257,19 @@ def state_files(state: Path, whose: str = "state") -> dict[str, Any]:
 ON_ONE_MACHINE: dict[str, Callable[[Command], dict[str, Any]]] = {
     "local": lambda cw: live(cw, "local"),
     "maintenance": maintenance,
+    "administration": administration,
 }
 IN_A_LAB: dict[str, Callable[[Command], dict[str, Any]]] = {
     "nodes": lambda cw: live(cw, "nodes", *NODES),
     "failures": failures,
 }
 """The scenarios of each table run in this order, in one state folder."""
-SLOW: dict[str, Callable[[Command], dict[str, Any]]] = {"diagnostics": diagnostics}
+SLOW: dict[str, Callable[[Command], dict[str, Any]]] = {"network": network, "diagnostics": diagnostics}
 
 
 def read_golden_state(cw: Command, release: Release) -> dict[str, Any]:
     """What commands say about a copy of the golden state folder."""
-    shutil.copytree(release.folder / "state", cw.engine.state)
+    shutil.copytree(release.folder / "state", cw.engine.state, dirs_exist_ok=True)
     for path in (cw.engine.state, *cw.engine.state.rglob("*")):
         path.chmod(0o700 if path.is_dir() else 0o600)
         if path.is_file():

@@ -13,6 +13,7 @@ import inspect
 import json
 import pkgutil
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -157,6 +158,15 @@ def programs(sources: dict[str, str]) -> Iterator[str]:
         yield "cw_snapshot.cli.entry:main"
 
 
+def plugins() -> dict[str, list[str]]:
+    """The versions of NCCL's interfaces that each plugin exports."""
+    found = {}
+    for path in native_dir().glob("lib?ccl-*.so"):
+        symbols = subprocess.check_output(["nm", "--dynamic", "--defined-only", path], text=True)
+        found[path.name] = sorted(re.findall(r"\bnccl\w+_v\d+\b", symbols))
+    return found
+
+
 def surface() -> dict[str, Any]:
     found = list(modules())
     classes = {member for module in found for member in vars(module).values() if isinstance(member, type)}
@@ -171,6 +181,7 @@ def surface() -> dict[str, Any]:
         "api": {name: sorted(api_facts(getattr(cw_snapshot, name))) for name in public},
         "programs": sorted(programs(sources)),
         "native": sorted(path.name for path in native_dir().iterdir()),
+        "plugins": plugins(),
         "words": sorted(set(re.findall(r'"([a-z][a-z0-9-]*)"', "".join(sources.values())))),
     }
 

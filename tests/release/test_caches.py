@@ -1,4 +1,4 @@
-"""The caches of the newest release and today's, with either as the coordinator."""
+"""The caches of the second release and today's, with either as the coordinator."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def kill_job(lab: labs.Lab) -> None:
 
 @pytest.mark.timeout(600)
 def test_caches_serve_throughout_a_rolling_upgrade(
-    engine: Engine, lasting: Path, newest: Path, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, lasting: Path, second: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def assert_recovers(snapshot: str) -> None:
         kill_job(lab)
@@ -47,7 +47,7 @@ def test_caches_serve_throughout_a_rolling_upgrade(
             assert restore_newest(engine, "n2", "n1")["snapshot"] == snapshot
         assert_counts_on(engine, 2)
 
-    before, today = Command(Installation(lasting, newest).python, engine), Command(TODAY, engine)
+    before, today = Command(Installation(lasting, second).python, engine), Command(TODAY, engine)
     before.new_repository()
     engine.environment["CW_SNAPSHOT_CACHE_SIZE"] = "1G"
     monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", "1G")

@@ -61,6 +61,7 @@ def test_documents_of_a_local_job(cw: Command) -> None:
 
 @pytest.mark.lab
 def test_documents_of_a_job_on_nodes(cw: Command) -> None:
+    cw.new_repository()  # which leaves a line in the audit trail
     with cw.lab(nodes=3):
         documents = run_and_compare(cw, scenario.IN_A_LAB)["nodes"]
     for step in ("take", "take --stop", "restore"):

@@ -1,4 +1,4 @@
-"""Jobs with NCCL that the last release has started, under its agents and today's."""
+"""Jobs with NCCL that the second release has started, under its agents and today's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands, options, codes, settings, Python API and programs of each release are still there."""
+"""Each release's commands, options, codes, settings, API, programs, metrics and chart values still exist."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.release import RELEASES
+from tests.release import chart, releases_with
 from tests.release.installation import TODAY, output_of, surface_of
+from tests.release.scenario import metric_facts
 
 ON_PURPOSE: dict[str, str] = {
     "findings: several-users": "such jobs are taken now",
@@ -27,10 +28,12 @@ def facts(part: str, found: Any) -> set[str]:
 def test_nothing_that_a_release_offered_is_lost() -> None:
     today = surface_of(TODAY)
     today["findings"] = today.pop("words")  # a code may move from a call into a table
+    today["metrics"] = metric_facts(TODAY)
+    today["chart"] = chart.value_facts(Path(__file__).parents[2])
     lost = {
         fact
-        for release in RELEASES
         for part, found in today.items()
+        for release in releases_with(part)
         for fact in facts(part, release.golden(part)) - facts(part, found)
     }
     assert lost == set(ON_PURPOSE)

@@ -36,9 +36,10 @@ CONNECTED = (
 SWAPPED = ("--nodes", "n2,n1")
 RANKS = ("--nproc-per-node", "1")
 """Makes cw-ranks a part of the job. An upgrade replaces that file."""
+_LATER = ("second", "newest")
 
 
-@pytest.fixture(params=["oldest", pytest.param("newest", marks=pytest.mark.slow)])
+@pytest.fixture(params=["oldest", *(pytest.param(name, marks=pytest.mark.slow) for name in _LATER)])
 def installation(request: pytest.FixtureRequest, lasting: Path) -> Installation:
     return Installation(lasting, request.getfixturevalue(request.param))
 
@@ -154,14 +155,18 @@ def test_a_snapshot_of_today_survives_the_next_upgrade(engine: Engine, lasting: 
 
 
 @pytest.mark.lab
-def test_todays_command_with_nodes_of_the_release(installed: Command, engine: Engine) -> None:
+def test_todays_command_with_nodes_of_the_release(
+    installed: Command, engine: Engine, request: pytest.FixtureRequest
+) -> None:
     today = Command(TODAY, engine)
     with installed.lab():
         today("run", "--job-id", "job", *NODES, *RANKS, "--", *COUNTER)
         assert_counts_on(engine, 2)
         today("take --plan", "job")
         found = {one["code"]: one for one in today("doctor", exits=None)["findings"]}
-        assert found["agents"]["severity"] == "ok" and "too old" in found["versions"]["what"]
+        assert found["agents"]["severity"] == "ok"
+        if request.node.callspec.params["installation"] != "newest":  # its agents say their versions
+            assert "too old" in found["versions"]["what"]
         take_and_restore(today, *SWAPPED)
         today("stop", "job")
 

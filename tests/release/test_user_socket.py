@@ -29,8 +29,11 @@ print(json.dumps({
 
 
 @pytest.mark.parametrize("old", ["client", "agent"])
-def test_results_and_errors_cross_releases(engine: Engine, lasting: Path, newest: Path, old: str) -> None:
-    released = Installation(lasting, newest).python
+@pytest.mark.parametrize("release", ["second", "newest"])
+def test_results_and_errors_cross_releases(
+    engine: Engine, lasting: Path, request: pytest.FixtureRequest, release: str, old: str
+) -> None:
+    released = Installation(lasting, request.getfixturevalue(release)).python
     agent, client = (released, TODAY) if old == "agent" else (TODAY, released)
     users = Users(engine, command=(agent, "-I", "-m", "cw_snapshot.cli"))
     users.ok("run", "--job-id", "nobody.job", "--", "sleep", "600")
