@@ -36,6 +36,9 @@ add_subdirectory(probe_c)
 add_subdirectory(standby_c)
 add_subdirectory(storage_c)
 
+# `gpu-check` runs the same-step hook's own trial, in the user's Python.
+install(FILES tests/same_step/trial.py tests/same_step/training.py DESTINATION cw_snapshot/native/same-step-trial)
+
 # Of what a release links in or ships (packaging/wheels.py).
 if(CW_LICENCES)
   install(DIRECTORY ${CW_LICENCES}/ DESTINATION cw_snapshot/native/licenses)

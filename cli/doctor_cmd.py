@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 
 import click
@@ -57,6 +58,14 @@ def print_findings(findings: list[Finding]) -> None:
                 click.echo(f"        {printable(finding.evidence)}")
             if finding.fix:
                 click.echo(f"        fix: {finding.fix}")
+
+
+def print_parts(parts: Mapping[str, list[Finding]], titles: Mapping[str, str]) -> None:
+    """Print each part's findings under its title."""
+    for part, findings in parts.items():
+        click.echo(titles[part])
+        print_findings(findings)
+        click.echo()
 
 
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)

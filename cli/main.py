@@ -62,6 +62,7 @@ SECTIONS = {
     },
     "Setup": {
         "doctor": "check this machine",
+        "gpu-check": "find out what works on this machine's GPUs",
         "setup-criu": "install criu after `pip install`",
         "completion": "print a shell's completion script",
     },

@@ -61,16 +61,14 @@ def audit_command(
     began = time.monotonic()
     from cw_snapshot.cli.doctor_cmd import exit_code
     from cw_snapshot.cli.status_page.audit_page import render
-    from cw_snapshot.cli.status_page_cmd import output_file
+    from cw_snapshot.cli.status_page_cmd import page_file
     from cw_snapshot.coordinator.fabric.audit import NetworkAuditor
     from cw_snapshot.coordinator.inspect.report_bundle import write_private
 
     everybody = list(context.cluster().nodes)
     if len(chosen := nodes or everybody) < 2:
         raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks one")
-    page = None if output is None else output_file(output, "cw-snapshot-audit.html", force=force)
-    if output is not None and not (page and page.parent.is_dir()):
-        raise UsageError(what=f"--output must name a file in a folder that exists, not {output}")
+    page = page_file(output, "cw-snapshot-audit.html", force=force)
     with interruptible():
         found = NetworkAuditor(context.settings, chosen, nics, choose_dscp(dscp), began, within, note).run()
     code = exit_code(found.all_findings)
@@ -85,13 +83,10 @@ def audit_command(
 
 
 def _print(found: NetworkAudit) -> None:
-    from cw_snapshot.cli.doctor_cmd import print_findings
+    from cw_snapshot.cli.doctor_cmd import print_parts
     from cw_snapshot.cli.status_page.audit_page import TITLES, headline
 
-    for part, findings in found.findings.items():
-        click.echo(TITLES[part])
-        print_findings(findings)
-        click.echo()
+    print_parts(found.findings, TITLES)
     click.echo(
         f"{headline(found)}: {len(found.nodes):,} nodes, {len(found.nics):,} NICs, {found.seconds:.0f} s"
     )

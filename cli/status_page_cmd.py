@@ -52,6 +52,19 @@ def output_file(output: str | None, name: str, *, force: bool) -> Path | None:
     return target
 
 
+def page_file(output: str | None, name: str, *, force: bool) -> Path | None:
+    """As :func:`output_file`, for a page that a long check writes at its end; None without --output.
+
+    :raises UsageError: the page could not be written there.
+    """
+    if output is None:
+        return None
+    page = output_file(output, name, force=force)
+    if not (page and page.parent.is_dir()):
+        raise UsageError(what=f"--output must name a file in a folder that exists, not {output}")
+    return page
+
+
 def write_status_page(
     context: CommandContext, output: str | None, timeout: str | None, *, force: bool
 ) -> None:

@@ -31,9 +31,9 @@ class ExitCode(IntEnum):
     HARMED = 10
     """The job may be harmed. The report says how."""
     WARNINGS = 20
-    """The checks passed, with warnings. Only `doctor` and the `network` commands use it."""
+    """The checks passed, with warnings. Only `doctor`, `gpu-check` and the `network` commands use it."""
     FAILURES = 21
-    """A check failed. Only `doctor` and the `network` commands use it."""
+    """A check failed. Only `doctor`, `gpu-check` and the `network` commands use it."""
     AGAIN = 75
     """The job was saved and killed because its node is being reclaimed: start it again. EX_TEMPFAIL of
     sysexits.h, which schedulers know."""

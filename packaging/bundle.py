@@ -38,10 +38,6 @@ def assemble(arch: str, site: Path, root: Path, host: Path) -> None:
     run(host / INTERPRETER, "-I", "-B", "-m", "cw_snapshot.cli.shipped", root / "share")
     for name in ("docs", "deploy"):
         shutil.copytree(SOURCE / name, root / name)
-    check = "benchmarks/gpu_check"
-    shutil.copytree(SOURCE / check, root / check, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("tests/same_step/trial.py", "tests/same_step/training.py"):  # the check runs them
-        write(root / name, (SOURCE / name).read_bytes(), 0o644)
     write(root / "scripts/gpu_check", (SOURCE / "scripts/gpu_check").read_bytes(), 0o755)
     for name in ("README.md", "CHANGELOG.md", "LICENSE"):
         shutil.copy(SOURCE / name, root)

@@ -1,5 +1,5 @@
 """What GPU memory costs the host on both paths, with the stand-in for the driver. The speed of the copies
-themselves needs a real GPU: see scripts/gpu_check.
+themselves needs a real GPU: see `cw-snapshot gpu-check`.
 """
 
 from __future__ import annotations

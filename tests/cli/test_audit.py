@@ -135,6 +135,7 @@ UNRECORDED = {
     "cluster init, cluster issue, cluster write, cluster rotate": "they only write files in their folder",
     "cluster check, cluster nodes": "they touch no job and no snapshot",
     "network test, network probe, network plugin-path, goodput": "they touch no job and no snapshot",
+    "gpu-check": "it touches only jobs and snapshots of its own, in a temporary folder",
     "network audit": "it touches no job and no snapshot",
     "doctor, completion, policy check, policy explain": "they touch no job and no snapshot",
     "agent, policy run": "each thing that they do has its own line",

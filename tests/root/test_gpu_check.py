@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from tests import fake_gpu, fake_nccl, real_nccl
 from tests.build import compile_c
 from tests.fake_gpu import GPU, KIB, OTHER_GPU
@@ -156,8 +157,10 @@ def test_a_checkpoint_of_gpu_tensors(cuda_torch: dict[str, str]) -> None:
     assert "checkpoint: saved beside the GPU's work" in steps
 
 
-def test_forked_workers() -> None:
-    steps = check("--only=workers")
+def test_forked_workers_by_the_command() -> None:
+    words = ["gpu-check", "--only=workers", "--work=.", "--python=./none", "--json"]
+    done = subprocess.run([*CLI_ARGV, *words], stdout=subprocess.PIPE, check=True)
+    steps = {step["name"]: step for step in json.loads(done.stdout)["steps"]}
     assert judged(steps, "ok").keys() == steps.keys()
     assert len(steps["forked workers: pinned memory"]["facts"]["start_seconds"]) == 2
 

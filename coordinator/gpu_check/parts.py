@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from verdicts import Facts, StepFailedError
-
+from cw_snapshot.coordinator.gpu_check.questions import Facts
+from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep, RankStatus
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.snapshot.gpu import arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
@@ -26,6 +27,11 @@ from cw_snapshot.snapshot.timing import gpu_copy_limit
 _UP = timedelta(seconds=60)
 _FREEZE = "freeze 600000"
 """A lease, in milliseconds, that needs no renewal."""
+DRIVERS_OWN = 16 << 20
+"""Bytes that may be in use more or less on an idle GPU, when the driver has started anew."""
+_FREED_SECONDS = 10
+"""How long nvidia-smi may show memory that is free already. A user of driver 595 has measured one second."""
+_SMI_POLL_SECONDS = 0.2
 
 
 @contextmanager
@@ -55,13 +61,15 @@ def _cut(ranks: NcclRanks) -> None:
     cut = QuiesceSearch(_UP, _UP)
     ranks.send(_FREEZE)
     while True:
-        told = cut({"": {"statuses": ranks.send("status")}}, time.monotonic())[""]
-        if told["step"] in (QuiesceStep.RETRY, QuiesceStep.FAIL):
-            raise StepFailedError("the ranks reached no cut")
+        statuses = cast(list[RankStatus], ranks.send("status"))
+        told = cut({"": {"statuses": statuses}}, time.monotonic())[""]
         if told["step"] == QuiesceStep.ARM:
             ranks.send(f"arm {_UP.seconds * 1000}", told["values"])
             return
-        ranks.send(told["step"], told["values"])
+        if told["step"] == QuiesceStep.TARGET or told["step"] == QuiesceStep.PREPARE:
+            ranks.send(told["step"], told["values"])
+        else:
+            raise StepFailedError("the ranks reached no cut")
         time.sleep(POLL_SECONDS)
 
 
@@ -73,8 +81,26 @@ def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
     return [arenas.create(pid, uuid, size) for (pid, uuid), size in sizes.items()]
 
 
-def hold(tree: Tree, log: Path, facts: Facts, *, custom_storage: bool = False) -> None:
-    """Lock, checkpoint, restore and unlock."""
+def fuller_than(idle: Mapping[str, int]) -> list[str]:
+    """Return the UUIDs of the GPUs that have more bytes in use than `idle` says."""
+    return [gpu.uuid for gpu in gpu_inventory.read() if gpu.used > idle.get(gpu.uuid, 0) + DRIVERS_OWN]
+
+
+def _await_freed(idle: Mapping[str, int]) -> float:
+    """Wait until the GPUs look idle again, or a driver has had time to show that. Return the seconds."""
+    begun = time.monotonic()
+    while fuller_than(idle) and time.monotonic() - begun < _FREED_SECONDS:
+        time.sleep(_SMI_POLL_SECONDS)
+    return round(time.monotonic() - begun, 2)
+
+
+def hold(
+    tree: Tree, log: Path, idle: Mapping[str, int], facts: Facts, *, custom_storage: bool = False
+) -> None:
+    """Lock, checkpoint, restore and unlock.
+
+    :param idle: the bytes in use on each GPU without the job.
+    """
     pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
     own = _arenas_for(pids) if custom_storage else []
@@ -83,6 +109,8 @@ def hold(tree: Tree, log: Path, facts: Facts, *, custom_storage: bool = False) -
     try:
         for name, step in steps.items():
             step(limit)
+            if name == "held":
+                facts["freed_after_seconds"] = _await_freed(idle)
             facts[name] = {"state": list(gpu.state().values()), **seen_of(pids)}
         if own:
             facts["arenas"] = [{"gpu_bytes": a.size, "file_bytes": os.fstat(a.fd).st_size} for a in own]
@@ -100,6 +128,7 @@ def hold(tree: Tree, log: Path, facts: Facts, *, custom_storage: bool = False) -
         raise StepFailedError(f"held processes still have devices: {facts['held']['devices']}")
     if copied <= 0:
         raise StepFailedError("no GPU memory became free while the processes were held")
+    facts["result"] = f"{facts['to_host_gb_s']:g} GB/s to the host, {facts['to_gpu_gb_s']:g} GB/s back"
 
 
 def seen_of(pids: Sequence[int]) -> dict[str, Any]:

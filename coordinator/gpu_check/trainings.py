@@ -8,7 +8,6 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -16,8 +15,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from verdicts import Facts, StepFailedError
-
+from cw_snapshot.coordinator.gpu_check.questions import Facts
+from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
+from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.errors import ExitCode
@@ -30,9 +30,11 @@ _LINE = re.compile(r"^(\d+) (\d+) (\S+)\n", re.MULTILINE)
 """Rank, step and loss. Libraries print other lines."""
 _OWN = ("CW_SNAPSHOT_LIBCUDA", "CW_SNAPSHOT_CRIU", "CW_SNAPSHOT_NATIVE_DIR", "CW_SNAPSHOT_NCCL_TIMEOUT")
 """The only settings of the caller that apply: the check must not touch their jobs, keys or repository."""
+_NEVER_FORCED = {"gpu-host-memory", "gpu-shared-memory", "cuda-ipc"}
+"""Refusals that the check obeys: the kernel would kill, or the driver might hang before the later steps."""
 
 
-class RefusedError(StepFailedError):
+class _CommandRefusedError(StepFailedError):
     """The command has changed nothing."""
 
 
@@ -73,15 +75,16 @@ class Trainings:
         """Run cw-snapshot with `--json`, and record what it says."""
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
-        line = [Path(sys.prefix, "bin/cw-snapshot"), *str(words[0]).split(), "--json", *words[1:]]
+        line = [*CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
         done = subprocess.run(line, env=environment, cwd="/", capture_output=True, text=True, check=False)
         if words[0] != "logs":
             with (self.evidence / "commands.log").open("a") as log:
                 print("#", *words, f"\n{done.stdout}{done.stderr}exit status {done.returncode}\n", file=log)
         if done.returncode and not may_fail:
-            kind = RefusedError if done.returncode == ExitCode.REFUSED else StepFailedError
+            kind = _CommandRefusedError if done.returncode == ExitCode.REFUSED else StepFailedError
             raise kind(f"{words[0]}: {done.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
-        return json.loads(done.stdout or "{}")
+        document: Facts = json.loads(done.stdout or "{}")
+        return document
 
     def use(self, training: Training) -> None:
         """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
@@ -138,21 +141,30 @@ class Trainings:
         if not (self._folder / "repository").exists():
             self.command("repo init")
 
+    def refusals(self) -> set[str]:
+        """Return the codes of the findings for which a take of the running job would be refused."""
+        plan = self.command("take", self._id, "--gpu", "--plan", may_fail=True)
+        nodes = plan["nodes"].values() if "nodes" in plan else [plan]
+        return {
+            one["code"] for node in nodes for one in node.get("findings", ()) if one["severity"] == "refusal"
+        }
+
     def take(self, training: Training, facts: Facts) -> None:
         self.make_repository()
         self.use(training)
         words, refused = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options], ""
         try:
             report = self.command(*words)
-        except RefusedError as error:
+        except _CommandRefusedError as error:
             # Preflight knows no real GPU: whether it is right is a part of the question.
             facts["first_try"] = refused = str(error)
-            if "not fit" in refused:
+            if self.refusals() & _NEVER_FORCED:
                 raise
             report = self.command(*words, "--force")
         self._snapshot = report["snapshot"]
         kept = ("pause_seconds", "pause_parts_seconds", "node_times", "extra_memory_bytes", "findings")
         facts |= {name: report[name] for name in kept if name in report}
+        facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
         self.goes_on()
         if refused:
             raise StepFailedError(f"it worked, but only with --force: {refused}")

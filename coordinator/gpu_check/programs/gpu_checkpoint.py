@@ -3,9 +3,12 @@
 It only copies, so that it also runs on the stand-in for CUDA, which has no kernels.
 """
 
+from __future__ import annotations
+
 import ctypes
 import sys
 import threading
+from collections.abc import Iterable
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -19,10 +22,10 @@ TENSORS, ELEMENTS, NAME = 16, 1 << 18, "gpu.checkpoints"
 libc = ctypes.CDLL(None)
 
 
-class Gate:
+class StreamGate:
     """Holds up the current stream, as a long kernel does."""
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.semaphore, self.opened = ctypes.create_string_buffer(64), False
         libc.sem_init(self.semaphore, 0, 0)
         driver = ctypes.CDLL("libcuda.so.1")
@@ -31,30 +34,30 @@ class Gate:
         self.timer = threading.Timer(30, self.open)
         self.timer.start()
 
-    def open(self):
+    def open(self) -> None:
         self.opened = True
         self.timer.cancel()
         libc.sem_post(self.semaphore)
 
 
-class Filling(torch.optim.Optimizer):
+class Filling(torch.optim.Optimizer):  # type: ignore[misc]
     """Sets all weights to the number of the step, the last one first: that is the last to be copied."""
 
-    def __init__(self, weights, numbers):
+    def __init__(self, weights: list[torch.Tensor], numbers: Iterable[torch.Tensor]) -> None:
         super().__init__(weights, {})
         self.numbers = iter(numbers)
 
-    def step(self):
+    def step(self) -> None:
         number = next(self.numbers)
         for weight in reversed(self.param_groups[0]["params"]):
             weight.copy_(number)
 
 
-def filled(number, device):
+def filled(number: int, device: str) -> torch.Tensor:
     return torch.full((ELEMENTS,), float(number)).to(device)
 
 
-def main():
+def main() -> None:
     repository = Repository.init(open_backend(sys.argv[1], create=True))
     writer, reader = Writer(repository, NAME), Reader(repository, NAME)
     numbers = [filled(number, "cuda") for number in range(4)]
@@ -67,7 +70,7 @@ def main():
     memory = saves().staging._memory
     assert torch.from_numpy(memory).is_pinned()
 
-    gate = Gate()
+    gate = StreamGate()
     optimizer.step()
     saved = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
     statistics.copy_(numbers[3])

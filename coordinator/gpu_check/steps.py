@@ -1,4 +1,4 @@
-"""The steps of the check, in their order (docs/guides/gpu.md)."""
+"""The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import os
 import platform
 import re
 import subprocess
-import sys
 import time
-from argparse import Namespace
-from contextlib import nullcontext, suppress
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from importlib.metadata import version
@@ -18,11 +18,11 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-import parts
-import replay
-from trainings import Training, Trainings
-from verdicts import Facts, StepFailedError, Verdicts
-
+from cw_snapshot.coordinator.gpu_check import parts, replay
+from cw_snapshot.coordinator.gpu_check.ladders import JOB, PROGRAMS, SEES_A_GPU, Ladders, printed
+from cw_snapshot.coordinator.gpu_check.questions import AFTER, BEFORE, Facts
+from cw_snapshot.coordinator.gpu_check.trainings import Training
+from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
@@ -31,101 +31,75 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import native_dir, program
 
-GROUPS = (
-    *("nccl", "gpu", "storage", "workers", "torch", "checkpoint"),
-    *("gpus", "same-step", "nodes", "migrate", "bandwidth"),
-)
-_HERE = Path(__file__).resolve().parent
-_JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
 """Of the undisturbed training: more than the other gets to."""
 _SUM_MIB = 256
 """Of the sums that measure the bandwidth."""
-_DRIVERS_OWN = 16 << 20
-"""That may be in use more or less on an idle GPU, when the driver has started anew."""
 _MACHINE = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
 _PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
 """Of one lane, one way, by generation."""
-_WHEELS_NCCL = """import os, sys
-files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
-print(next(filter(os.path.exists, files), ""))"""
-_SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
-_TORCH = "import sys, torch; print(sys.executable if torch.cuda.is_available() else '')"
 _ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
 _RESCUE_SECONDS = 2
-_NO_NCCL = "no NCCL was found: pass --nccl or --python"
-
-
-def _printed(*command: str | Path) -> str:
-    """What a program prints; nothing if it is missing or hangs."""
-    with suppress(OSError, subprocess.TimeoutExpired):
-        return subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=120
-        ).stdout.strip()
-    return ""
 
 
 def _rdma_devices() -> list[str]:
     return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
 
 
-class Check:
-    def __init__(self, options: Namespace, jobs: Trainings, verdicts: Verdicts) -> None:
-        self._options, self._jobs, self._do = options, jobs, verdicts.do
-        self._idle: dict[str, int] = {}
-        """Bytes in use on each GPU before anything was done."""
-        self._mib = 64
-        """GPU memory of the largest job; a rank of any other has an eighth."""
-        self._library = (
-            options.nccl
-            or _printed(options.python, "-c", _WHEELS_NCCL)
-            or _printed(sys.executable, "-c", _SYSTEMS_NCCL)
-        )
-        self._no_nccl = "" if self._library else _NO_NCCL
+class DriverSteps:
+    def __init__(self, ladders: Ladders) -> None:
+        self._ladders = ladders
+        self._options = ladders.options
+        self._jobs = ladders.jobs
+        self._do = ladders.do
+        self._job = ladders.job
+        self._library = ladders.nccl
+        self._no_nccl = ladders.no_nccl
 
-    def run(self) -> None:
-        self._do("machine", self._machine)
-        groups = (
-            self._nccl,
-            self._one_gpu,
-            self._storage,
-            self._workers,
-            self._torch,
-            self._checkpoint,
-            self._all_gpus,
-            self._same_step,
-            self._nodes,
-            self._migrate,
-            self._bandwidth,
-        )
-        for name, group in zip(GROUPS, groups, strict=True):
-            if name in (self._options.only or GROUPS):
-                group()
-        self._do("nothing is left", self._clean)
-
-    def _job(self, *options: str) -> list[str | Path]:
-        return [*_JOB, "--mib", str(self._mib // 8), *options]
+    def groups(self) -> dict[str, Callable[[], None]]:
+        return {
+            BEFORE: partial(self._do, "machine", self._machine),
+            "nccl": self._nccl,
+            "gpu": self._one_gpu,
+            "storage": self._storage,
+            "workers": self._workers,
+            "torch": self._torch,
+            "checkpoint": self._checkpoint,
+            "gpus": self._all_gpus,
+            "same-step": self._same_step,
+            "nodes": self._nodes,
+            "migrate": self._migrate,
+            "bandwidth": self._bandwidth,
+            AFTER: partial(self._do, "nothing is left", self._clean),
+        }
 
     def _nccl(self) -> None:
         command = self._job("--nccl", self._library)
-        alone = partial(self._parts, Training("nccl1", command), down=True)
+        alone = partial(self._ladders.parts, Training("nccl1", command), down=True)
         self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
-        self._ladder("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
+        self._ladders.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
 
     def _one_gpu(self) -> None:
-        large, small = Training("held", [*_JOB, "--mib", str(self._mib)]), Training("taken", self._job())
+        large, small = (
+            Training("held", [*JOB, "--mib", str(self._ladders.mib)]),
+            Training("taken", self._job()),
+        )
         self._do("copies without us", self._copies)
         self._do("undisturbed training", partial(self._jobs.run, large))
-        self._do("held and brought back", partial(self._parts, large))
-        self._do("two ranks held together", partial(self._parts, Training("ranks", self._job(), 2)))
-        self._snapshot("", small, "")
+        self._do("held and brought back", partial(self._ladders.parts, large))
+        self._do("two ranks held together", partial(self._ladders.parts, Training("ranks", self._job(), 2)))
+        self._ladders.snapshot("", small, "")
 
     def _storage(self) -> None:
         """The driver's custom storage calls, and a job that is taken with them and without."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         lacks, option = why and f"{why}: {fix}", ("--gpu-custom-storage",)
-        training = Training("arenas", [*_JOB, "--mib", str(self._mib)], take_options=option)
-        self._do("custom storage: held and brought back", partial(self._parts, training, arenas=True), lacks)
+        training = Training("arenas", [*JOB, "--mib", str(self._ladders.mib)], take_options=option)
+        self._do(
+            "custom storage: held and brought back",
+            partial(self._ladders.parts, training, arenas=True),
+            lacks,
+        )
         self._do("custom storage: both pauses", partial(self._compare, training), lacks)
         self._do("custom storage: kill and restore", partial(self._jobs.restore, training), lacks)
         spread = replace(self._spread("all-arenas", []), take_options=option)
@@ -147,7 +121,7 @@ class Check:
         nccl = ("--nccl", self._library) if self._library else ()
         training = Training("workers", self._job("--workers", "2", *nccl))
         self._do("forked workers: pinned memory", partial(self._forked, training))
-        self._snapshot("forked workers: ", training, "")
+        self._ladders.snapshot("forked workers: ", training, "")
 
     def _forked(self, training: Training, facts: Facts) -> None:
         self._jobs.run(training, facts)
@@ -158,44 +132,44 @@ class Check:
             raise StepFailedError("workers have kept the GPU's device files")
 
     def _torch(self) -> None:
-        python = _printed(self._options.python, "-c", _TORCH)
-        lacks = "" if python else f"{self._options.python} has no torch that sees a GPU: pass --python"
-        command, losses = [python, _HERE / "gpu_train.py", str(self._mib // 8)], {}
+        lacks = self._ladders.no_torch
+        command = (self._ladders.torch_python, str(PROGRAMS / "gpu_train.py"), str(self._ladders.mib // 8))
+        losses: dict[str, str] = {}
 
         def undisturbed(_: Facts) -> None:
             self._jobs.use(Training("undisturbed", [*command, "0"]))
             losses.update((step, loss) for _, step, loss in self._jobs.goes_on(_TORCH_STEPS))
 
         self._do("torch: undisturbed training", undisturbed, lacks)
-        self._snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+        self._ladders.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
 
     def _checkpoint(self) -> None:
-        python = _printed(self._options.python, "-c", f"import cw_snapshot.torch; {_TORCH}")
+        python = printed(self._options.python, "-c", f"import cw_snapshot.torch; {SEES_A_GPU}")
         lacks = f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
         self._do("checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else lacks)
 
     def _save_and_load(self, _: Facts) -> None:
         self._jobs.stop()
         with TemporaryDirectory(dir=self._jobs.evidence.parent) as folder:
-            command = [self._options.python, "-B", _HERE / "gpu_checkpoint.py", folder]
+            command = [self._options.python, "-B", str(PROGRAMS / "gpu_checkpoint.py"), folder]
             done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise StepFailedError(done.stderr[-2000:])
 
-    def _spread(self, name: str, nodes: list[str]) -> Training:
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-        ranks = len(visible.split(",")) if visible else len(self._idle)
-        return Training(name, self._job("--nccl", self._library, "--spread"), ranks, nodes)
+    def _spread(self, name: str, nodes: Sequence[str]) -> Training:
+        return Training(name, self._job("--nccl", self._library, "--spread"), self._ladders.gpu_count, nodes)
 
     def _all_gpus(self) -> None:
         training = self._spread("gpus", [])
-        self._ladder("NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs")
+        self._ladders.with_nccl(
+            "NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs"
+        )
 
     def _same_step(self) -> None:
         command = self._job("--nccl", self._library, "--lose-peer")
         training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
         self._do("same step: NCCL's error is held, then told", partial(self._held, training), self._no_nccl)
-        python, _, gpus = _printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
+        python, _, gpus = printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
         lacks = "" if python else f"{self._options.python} has no torch: pass --python"
         self._do("same step: replay on CPUs", partial(replay.run, python, "cpu", self._jobs.evidence), lacks)
         lacks = lacks or ("" if int(gpus) > 1 else "needs a torch that sees two GPUs")
@@ -211,7 +185,7 @@ class Check:
 
     def _nodes(self) -> None:
         training = self._spread("nodes", self._options.nodes)
-        self._ladder(
+        self._ladders.with_nccl(
             "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
         )
 
@@ -229,8 +203,8 @@ class Check:
         transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if _rdma_devices() else "tcp")
         nodes = self._options.nodes
         lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
-        size = str(min(_SUM_MIB, self._mib // 8))
-        job = [*_JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
+        size = str(min(_SUM_MIB, self._ladders.mib // 8))
+        job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
         own: Facts = {}
 
         def measure(name: str, plugin: str, facts: Facts) -> None:
@@ -258,44 +232,23 @@ class Check:
         self._do("bandwidth: NCCL's own transport", partial(measure, theirs, "none"), lacks)
         self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), lacks)
 
-    def _ladder(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
-        """Each step adds one thing that can fail."""
-        self._do(f"{title}: sums", partial(self._jobs.run, training), lacks)
-        if local:
-            self._do(f"{title}: down and up", partial(self._parts, training, down=True, held=False), lacks)
-            self._do(f"{title}: down, held and up", partial(self._parts, training, down=True), lacks)
-        self._snapshot(f"{title}: ", training, lacks)
-
-    def _snapshot(self, title: str, training: Training, lacks: str) -> None:
-        self._do(f"{title}take", partial(self._jobs.take, training), lacks)
-        self._do(f"{title}kill and restore", partial(self._jobs.restore, training), lacks)
-
-    def _parts(
-        self, training: Training, facts: Facts, *, down: bool = False, held: bool = True, arenas: bool = False
-    ) -> None:
-        self._jobs.use(training)
-        with parts.communicators_down(self._jobs.tree(), facts) if down else nullcontext():
-            if held:
-                parts.hold(
-                    self._jobs.tree(), self._jobs.evidence / "cw-gpu.log", facts, custom_storage=arenas
-                )
-        self._jobs.goes_on()
-
     def _machine(self, facts: Facts) -> None:
         facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
-        self._idle = {gpu.uuid: gpu.used for gpu in gpus}
+        self._ladders.idle = {gpu.uuid: gpu.used for gpu in gpus}
         host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._mib = facts["mib"] = min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
-        told = _printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
+        self._ladders.mib = facts["mib"] = (
+            min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
+        )
+        told = printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
         facts |= dict(zip(_MACHINE.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False))
         with suppress(ValueError, KeyError):
             lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
             facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
-        (self._jobs.evidence / "topology.txt").write_text(_printed("nvidia-smi", "topo", "-m"))
+        (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
         facts["rdma"] = _rdma_devices()
-        facts["cw-gpu"] = _printed(program("cw-gpu"), "driver")
+        facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
         cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
         facts["machine"] = {
             "cpu": cpu[1] if cpu else platform.machine(),
@@ -305,6 +258,8 @@ class Check:
             "criu": find_criu().version_text,
             "load": os.getloadavg()[0],
         }
+        models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
+        facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
         self._jobs.make_repository()
         findings = self._jobs.command("doctor", may_fail=True)["findings"]
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
@@ -321,7 +276,7 @@ class Check:
     def _clean(self, facts: Facts) -> None:
         self._jobs.stop()
         while True:
-            fuller = [g.uuid for g in gpu_inventory.read() if g.used > self._idle[g.uuid] + _DRIVERS_OWN]
+            fuller = parts.fuller_than(self._ladders.idle)
             facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in fuller]
             if not facts["left"]:
                 return

@@ -16,6 +16,7 @@ import ctypes
 import itertools
 import json
 import os
+import random
 import socket
 import sys
 import time
@@ -25,6 +26,8 @@ from contextlib import suppress
 from ctypes import byref, c_int, c_size_t, c_void_p
 
 PART = 2 << 20
+ALLOCATIONS_MIB = (2, 20, 2, 20, 64, 256, 1024)
+"""torch's allocator takes 2 MiB for small tensors and 20 MiB for medium ones. Large ones get their own."""
 SWEEP = 16
 """All memory is compared once in so many steps."""
 NAP_SECONDS = 0.02
@@ -66,11 +69,14 @@ class Gpu:
     def write(self, address: c_void_p, data: bytes) -> None:
         call(self.driver, "cuMemcpyHtoD_v2", address, data, c_size_t(len(data)))
 
-    def holds(self, address: c_void_p, data: bytes) -> bool:
-        found = ctypes.create_string_buffer(len(data))
+    def read(self, address: c_void_p, size: int) -> bytes:
+        found = ctypes.create_string_buffer(size)
         call(self.driver, "cuCtxSynchronize")
-        call(self.driver, "cuMemcpyDtoH_v2", found, address, c_size_t(len(data)))
-        return found.raw == data
+        call(self.driver, "cuMemcpyDtoH_v2", found, address, c_size_t(size))
+        return found.raw
+
+    def holds(self, address: c_void_p, data: bytes) -> bool:
+        return self.read(address, len(data)) == data
 
 
 def copies(gpu: Gpu, size: int) -> dict[str, float]:
@@ -90,7 +96,7 @@ def copies(gpu: Gpu, size: int) -> dict[str, float]:
     return found
 
 
-class Communicator:
+class SumCommunicator:
     def __init__(self, gpu: Gpu, library: str, count: int = NUMBERS) -> None:
         ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
         self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
@@ -153,7 +159,7 @@ class Communicator:
 
 def rates(gpu: Gpu, size: int, library: str) -> None:
     """The bus bandwidth, as nccl-tests defines it for an all-reduce, and the time of the smallest sum."""
-    peers = Communicator(gpu, library, size // 8)
+    peers = SumCommunicator(gpu, library, size // 8)
     for step in itertools.count(1):
         peers.add_up(step)
         bus, small = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8), peers.seconds(1)
@@ -190,18 +196,47 @@ class Workers:
             expect(right, f"a worker has died, or read wrong pinned memory, at step {step}")
 
 
-def train(gpu: Gpu, size: int, peers: Communicator | None, workers: int) -> None:
-    noise = os.urandom(PART - 8)
-    parts = list(enumerate(gpu.allocate(PART) for _ in range(size // PART)))
-    for number, part in parts:
-        gpu.write(part, number.to_bytes(8) + noise)
+def allocation_sizes(total: int) -> list[int]:
+    """Divide so many bytes, rounded down to whole parts, into allocations like a training's."""
+    left = total // PART * PART
+    sizes: list[int] = []
+    while left:
+        sizes.append(min(left, ALLOCATIONS_MIB[len(sizes) % len(ALLOCATIONS_MIB)] << 20))
+        left -= sizes[-1]
+    return sizes
+
+
+class Ballast:
+    """GPU memory in which no two parts are alike, so that neither the driver nor a repository saves work."""
+
+    def __init__(self, gpu: Gpu, total: int) -> None:
+        self._gpu = gpu
+        self._checksums: list[tuple[c_void_p, int]] = []
+        noise = os.urandom(PART)
+        table = bytearray(range(256))
+        for size in allocation_sizes(total):
+            start = gpu.allocate(size)
+            for offset in range(0, size, PART):
+                # Another mapping of the noise's bytes is several times as fast as new noise.
+                random.shuffle(table)
+                data = noise.translate(table)
+                address = c_void_p((start.value or 0) + offset)
+                gpu.write(address, data)
+                self._checksums.append((address, zlib.crc32(data)))
+
+    def compare(self, step: int) -> None:
+        for address, checksum in self._checksums[step % SWEEP :: SWEEP]:
+            expect(zlib.crc32(self._gpu.read(address, PART)) == checksum, f"wrong GPU memory at step {step}")
+
+
+def train(gpu: Gpu, size: int, peers: SumCommunicator | None, workers: int) -> None:
+    ballast = Ballast(gpu, size)
     counter = gpu.allocate(8)
     loader = Workers(gpu, workers) if workers else None
     for step in itertools.count(1):
         gpu.write(counter, step.to_bytes(8))
         time.sleep(NAP_SECONDS)
-        for number, part in parts[step % SWEEP :: SWEEP]:
-            expect(gpu.holds(part, number.to_bytes(8) + noise), f"wrong GPU memory at step {step}")
+        ballast.compare(step)
         if loader:
             loader.read(step)
         if peers:
@@ -232,10 +267,10 @@ def main() -> None:
     elif options.rate:
         rates(gpu, options.mib << 20, options.nccl)
     elif options.lose_peer:
-        Communicator(gpu, options.nccl).lose_peer()
+        SumCommunicator(gpu, options.nccl).lose_peer()
         train(gpu, options.mib << 20, None, 0)
     else:
-        peers = Communicator(gpu, options.nccl) if options.nccl else None
+        peers = SumCommunicator(gpu, options.nccl) if options.nccl else None
         train(gpu, options.mib << 20, peers, options.workers)
 
 

@@ -12,12 +12,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from verdicts import Facts, StepFailedError
-
+from cw_snapshot._system.native_folder import installed_native_folder
+from cw_snapshot.coordinator.gpu_check.questions import Facts
+from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 
-_TRIAL = Path(__file__).resolve().parents[2] / "tests/same_step/trial.py"
-"""A bundle has it at the same place as a checkout."""
+_TRIAL = installed_native_folder() / "same-step-trial/trial.py"
+"""The build installs it there, from tests/same_step."""
 
 
 def _gpu_bytes() -> int:
@@ -39,7 +40,7 @@ def run(python: str, device: str, evidence: Path, facts: Facts) -> None:
     log, idle = evidence / f"same-step-{device}.log", _gpu_bytes()
     facts["gpu_bytes"] = 0
     with TemporaryDirectory(dir=evidence.parent) as name, log.open("w") as errors:
-        command = [python, "-B", _TRIAL, name, "forward", *(["cuda"] if device == "cuda" else [])]
+        command = [python, "-B", str(_TRIAL), name, "forward", *(["cuda"] if device == "cuda" else [])]
         environment, printed = _offer_hook(Path(name)), Path(name, "printed")
         with (
             printed.open("w") as out,

@@ -3,7 +3,7 @@
     RANK=R python gpu_train.py MIB NAP_SECONDS
 
 MIB of GPU memory hold drawn numbers; a part of them is added up at each step. A wrong sum is printed in the
-loss's place, so losses do not depend on MIB. Inputs come from a default DataLoader, whose workers are forked
+loss's place, so losses do not depend on MIB. Inputs come from a DataLoader, whose workers are forked
 in each epoch and read pinned memory.
 """
 
@@ -32,7 +32,10 @@ def part(seed: int) -> torch.Tensor:
 
 def batches() -> Iterator[list[torch.Tensor]]:
     data = TensorDataset(*(torch.randn(BATCH * EPOCH_STEPS, width).pin_memory() for width in (512, 10)))
-    loader = DataLoader(data, BATCH, shuffle=True, num_workers=2, pin_memory=True)
+    # From Python 3.14 on, the default is a fork server, whose children inherit nothing of the GPU.
+    loader = DataLoader(
+        data, BATCH, shuffle=True, num_workers=2, pin_memory=True, multiprocessing_context="fork"
+    )
     while True:
         for batch in loader:
             yield [one.cuda() for one in batch]
@@ -58,4 +61,5 @@ def main() -> None:
         time.sleep(nap)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,115 @@
+"""`cw-snapshot gpu-check`: find out what works of GPU snapshots on this machine."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import parse_seconds
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.coordinator.gpu_check.questions import GROUPS, PARTS
+from cw_snapshot.errors import ExitCode, UsageError
+
+ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
+_MEANINGS = {
+    ExitCode.OK: "all chosen steps were made, and have passed",
+    ExitCode.REFUSED: "there is no nvidia-smi, or the page exists",
+    ExitCode.ABORTED: "interrupted; the archive has the steps so far",
+    ExitCode.WARNINGS: "no step has failed, but some were skipped",
+    ExitCode.FAILURES: "a step has failed",
+}
+
+
+def _existing(option: str, path: Path | None) -> Path | None:
+    if path and not path.exists():
+        raise UsageError(what=f"{path}, which {option} names, does not exist")
+    return path and absolute(path)
+
+
+@command("gpu-check", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@settings_options("cluster")
+@click.option(
+    "--only",
+    type=click.Choice(GROUPS),
+    multiple=True,
+    metavar="GROUP",
+    help=f"Only this group of steps; may be repeated: {', '.join(GROUPS)}.",
+)
+@click.option(
+    "--python",
+    default="python3",
+    metavar="PROGRAM",
+    help="The Python of your jobs, from 3.9 on. Its torch, NCCL and wandb are used if it has them (python3).",
+)
+@click.option("--nccl", type=GivenPath(), help="libnccl.so.2 (that Python's, or the system's).")
+@click.option("--nodes", type=NodeNames(), help="Also check these nodes. Needs a --work that they share.")
+@click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (/var/tmp).")
+@click.option(
+    "--limit", type=parse_seconds, metavar="DURATION", default="3m", help="The most time for a step (3m)."
+)
+@click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
+@click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
+@click.option("--force", is_flag=True, help="Replace the page if it exists.")
+def gpu_check_command(
+    context: CommandContext,
+    only: tuple[str, ...],
+    python: str,
+    nccl: Path | None,
+    nodes: list[str] | None,
+    work: Path | None,
+    limit: float,
+    archive: Path | None,
+    output: str | None,
+    force: bool,
+) -> int:
+    """Find out which GPU jobs can be taken and restored on this machine, and how fast.
+
+    It takes, kills and restores jobs of its own, prints a verdict, and writes an archive with the logs. It
+    needs idle GPUs and no network. Drain the node first: a driver that fails may hang it.
+
+    \b
+    cw-snapshot gpu-check --python /opt/env/bin/python --output verdict.html
+    """
+    from cw_snapshot.cli.doctor_cmd import exit_code, print_parts
+    from cw_snapshot.cli.status_page.findings_page import verdict_text
+    from cw_snapshot.cli.status_page.gpu_check_page import render, subject
+    from cw_snapshot.cli.status_page_cmd import page_file
+    from cw_snapshot.coordinator.gpu_check.check import run_check
+    from cw_snapshot.coordinator.gpu_check.ladders import GpuCheckOptions
+    from cw_snapshot.coordinator.inspect.report_bundle import write_private
+
+    if nodes and not (context.settings.cluster and work):
+        raise UsageError(what="--nodes needs --cluster, and --work with a folder that all nodes share")
+    if limit <= 0:
+        raise UsageError(what="--limit must be positive")
+    page = page_file(output, "cw-snapshot-gpu-check.html", force=force)
+    archive = absolute(archive or time.strftime(ARCHIVE_NAME, time.gmtime()))
+    if archive.is_dir() or not archive.parent.is_dir():
+        raise UsageError(what=f"--archive must name a file in a folder that exists, not {archive}")
+    options = GpuCheckOptions(
+        archive=archive,
+        only=only,
+        python=python,
+        nccl=_existing("--nccl", nccl),
+        work=_existing("--work", work),
+        nodes=nodes or (),
+        cluster=context.settings.cluster and absolute(context.settings.cluster),
+        limit=limit,
+    )
+    report = run_check(options, render)
+    findings = [finding for own in report.findings.values() for finding in own]
+    code = exit_code(findings) if report.complete else ExitCode.ABORTED
+    if not context.json:  # first, so that a page that can't be written does not cost the verdict
+        print_parts(report.findings, PARTS)
+        click.echo(f"{verdict_text(findings)}: {subject(report)}")
+    note(f"verdicts and logs are in {options.archive}; please send it to us, whatever it says")
+    if page:
+        write_private(render(report), page, force=force)
+        note(f"the page is {page}, for root alone")
+    files = {"archive": str(options.archive), "page": page and str(page)}
+    context.emit("gpu-check", report.to_json() | files | {"exit_code": int(code)}, lambda: None)
+    return int(code)

@@ -1,0 +1,70 @@
+"""Render the findings of a check as one HTML document, with the verdict as its headline. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from cw_snapshot.cli.base.tables import truncate
+from cw_snapshot.cli.status_page.markup import Html, document, tag
+from cw_snapshot.cli.status_page.texts import LONGEST, count_text, utc_text
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_TONES = {Severity.OK: "safe", Severity.WARNING: "watch", Severity.REFUSAL: "risk"}
+_MARKS = {Severity.OK: "ok", Severity.WARNING: "warning", Severity.REFUSAL: "failure"}
+
+
+def verdict_text(findings: Iterable[Finding]) -> str:
+    counts = Counter(finding.severity for finding in findings)
+    bad = [
+        count_text(counts[one], _MARKS[one]) for one in (Severity.REFUSAL, Severity.WARNING) if counts[one]
+    ]
+    return " and ".join(bad) or "All checks pass"
+
+
+def render_findings(
+    command: str,
+    at: float,
+    subject: str,
+    parts: Mapping[str, Sequence[Finding]],
+    titles: Mapping[str, str],
+    picture: str = "",
+) -> bytes:
+    """Return the page, in UTF-8. The parts with the worst findings come first.
+
+    :param at: when `command` ran, in seconds since the epoch.
+    :param subject: a line about what was checked.
+    :param titles: the heading of each key of `parts`.
+    :param picture: a section that comes before the findings.
+    """
+    findings = [finding for own in parts.values() for finding in own]
+    header = tag(
+        "header",
+        tag("p.dim", tag("b", "cw-snapshot"), f" {command} · {utc_text(at)} UTC"),
+        tag(f"h1.{_TONES[_worst(findings)]}", verdict_text(findings)),
+        tag("p.dim", subject),
+    )
+    sections = [
+        tag("section", tag("h2", titles[part]), tag("div.card.lines", *_rows(own)), id=part)
+        for part, own in sorted(parts.items(), key=lambda item: -_worst(item[1]))
+    ]
+    title = f"{verdict_text(findings)} · cw-snapshot {command}"
+    return document(title, header, tag("main", picture, *sections))
+
+
+def _worst(findings: Sequence[Finding]) -> Severity:
+    return max(finding.severity for finding in findings)
+
+
+def _rows(findings: Sequence[Finding]) -> list[Html]:
+    return [
+        tag(
+            "div",
+            tag(
+                f"p.{_TONES[one.severity]}", tag("b", _MARKS[one.severity]), " ", truncate(one.what, LONGEST)
+            ),
+            tag("small", truncate(one.evidence, LONGEST)) if one.evidence else "",
+            tag("small", f"Fix: {one.fix}") if one.fix and one.severity else "",
+        )
+        for one in sorted(findings, key=lambda one: -one.severity)
+    ]

@@ -1,0 +1,17 @@
+"""Render the report of `gpu-check` as one HTML document. No I/O."""
+
+from __future__ import annotations
+
+from cw_snapshot.cli.status_page.findings_page import render_findings
+from cw_snapshot.cli.status_page.texts import count_text
+from cw_snapshot.coordinator.gpu_check.questions import PARTS
+from cw_snapshot.coordinator.gpu_check.verdicts import GpuCheckReport
+
+
+def subject(report: GpuCheckReport) -> str:
+    made = [step for step in report.steps if step.verdict != "skipped"]
+    return f"{report.host}, {count_text(len(made), 'step')}, {sum(step.seconds for step in made):.0f} s"
+
+
+def render(report: GpuCheckReport) -> bytes:
+    return render_findings("gpu-check", report.at, subject(report), report.findings, PARTS)

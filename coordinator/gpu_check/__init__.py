@@ -1,0 +1,5 @@
+"""`cw-snapshot gpu-check`: takes and restores jobs of its own on a machine with GPUs, and says what works.
+
+Start with `questions.py`, which lists what is asked, and `check.py`, which runs it. `steps.py` has the steps
+for the driver and NCCL, and `stack_steps.py` those for what real trainings add. The jobs are in `programs`.
+"""

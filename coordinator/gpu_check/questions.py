@@ -1,0 +1,113 @@
+"""What the check asks, and how the verdicts of a group of steps become one finding. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+Facts = dict[str, Any]
+PARTS = {
+    "machine": "The machine",
+    "takes": "Takes and restores",
+    "stacks": "Trainings as they are started",
+    "options": "Optional features",
+    "nodes": "Several nodes",
+}
+_LONGEST_REASON = 400
+"""Characters of a failed step's reason in a finding. check.json has all of it."""
+_NO_TAKES = "keep the jobs' own checkpoints"
+
+
+@dataclass(frozen=True, slots=True)
+class GpuQuestion:
+    """What one group of steps finds out, as one line of the verdict."""
+
+    part: str
+    """A key of :data:`PARTS`."""
+    title: str
+    fix: str
+    """What to do on a machine where a step of the group fails."""
+
+
+BEFORE = "machine"
+AFTER = "clean-up"
+QUESTIONS = {
+    BEFORE: GpuQuestion("machine", "the driver, criu and the kernel", "see `cw-snapshot doctor`"),
+    "nccl": GpuQuestion("takes", "NCCL on one GPU", f"unless NCCL on all GPUs passes, {_NO_TAKES}"),
+    "gpu": GpuQuestion("takes", "a job on one GPU", f"{_NO_TAKES}, and try a newer driver"),
+    "storage": GpuQuestion("options", "custom storage", "leave `gpu_custom_storage` off"),
+    "workers": GpuQuestion(
+        "stacks", "forked data loader workers", 'give data loaders `multiprocessing_context="forkserver"`'
+    ),
+    "torch": GpuQuestion("stacks", "torch on one GPU", _NO_TAKES),
+    "checkpoint": GpuQuestion("options", "checkpoints of GPU tensors", "save with torch's own writer"),
+    "gpus": GpuQuestion("takes", "NCCL on all GPUs", f"on several GPUs, {_NO_TAKES}"),
+    "same-step": GpuQuestion("options", "recovery at the same step", "start jobs without `--same-step`"),
+    "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
+    "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
+    "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
+    AFTER: GpuQuestion(
+        "machine", "nothing is left behind", "see `nvidia-smi`, and restart the node before it gets jobs"
+    ),
+}
+"""By group, in the order in which they run."""
+GROUPS = tuple(group for group in QUESTIONS if group not in (BEFORE, AFTER))
+"""Those that a user can choose. The other two always run."""
+
+
+@dataclass
+class CheckStep:
+    """One step, as check.json has it."""
+
+    name: str
+    verdict: str = "not done"
+    """`ok`, `FAILED`, `skipped` if the machine lacks what it needs, or `not done` if it never ended."""
+    seconds: float = 0.0
+    why: str = ""
+    facts: Facts = field(default_factory=dict)
+    """Measurements. `result` is a short text for the verdict."""
+    group: str = ""
+
+
+def chosen(only: Collection[str]) -> list[str]:
+    """Return the groups that a check runs, in their order. An empty `only` means all."""
+    return [group for group in QUESTIONS if not only or group in (BEFORE, *only, AFTER)]
+
+
+def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list[Finding]]:
+    """Return a finding for each group, by part."""
+    found: dict[str, list[Finding]] = {part: [] for part in PARTS}
+    for group in groups:
+        own = [step for step in steps if step.group == group]
+        found[QUESTIONS[group].part].append(_answer(group, own))
+    return {part: findings for part, findings in found.items() if findings}
+
+
+def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
+    """A step that was not made has not passed, so its group gets a warning."""
+    question = QUESTIONS[group]
+    code = f"gpu-check-{group}"
+    again = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
+    if failed := [step for step in steps if step.verdict == "FAILED"]:
+        # Each step adds one thing to the one before, so the first failure is nearest to the cause.
+        evidence = f"{failed[0].name}: {' '.join(failed[0].why.split())[:_LONGEST_REASON]}"
+        what = f"{question.title}: {len(failed)} of {len(steps)} steps failed"
+        return Finding(code, Severity.REFUSAL, what, evidence, question.fix)
+    if unfinished := [step.name for step in steps if step.verdict == "not done"]:
+        evidence = f"the check ended during this step: {unfinished[0]}"
+        return Finding(code, Severity.WARNING, f"{question.title}: not finished", evidence, again)
+    if not steps:
+        return Finding(
+            code, Severity.WARNING, f"{question.title}: not checked", "the check ended before", again
+        )
+    if skipped := [step for step in steps if step.verdict == "skipped"]:
+        state = (
+            "not checked" if len(skipped) == len(steps) else f"{len(skipped)} of {len(steps)} steps skipped"
+        )
+        reasons = "; ".join(dict.fromkeys(step.why for step in skipped))
+        return Finding(code, Severity.WARNING, f"{question.title}: {state}", reasons)
+    results = [f"{step.name}: {step.facts['result']}" for step in steps if "result" in step.facts]
+    return Finding(code, Severity.OK, question.title, "; ".join(results))
