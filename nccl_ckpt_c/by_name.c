@@ -1,4 +1,7 @@
-/* For programs that open NCCL by name. dlsym searches a library's dependencies in order: libcwnccl.so, then
+/* Earlier releases pointed VLLM_NCCL_SO_PATH here, and their agents expect this file in each build. Our dlsym
+ * (driver/lookup.cc) now serves programs that open NCCL by name.
+ *
+ * dlsym searches a library's dependencies in order: libcwnccl.so, then
  * libnccl.so.2. We refer to both, so that no linker drops them. */
 int ncclGroupStart(void);
 int ncclGetVersion(int *version);

@@ -2,12 +2,14 @@
 
 #include <dlfcn.h>
 #include <fnmatch.h>
-#include <link.h>
 
-#include <algorithm>
 #include <cstdlib>
 #include <cstring>
 #include <set>
+
+#include "driver/hooks.h"
+#include "driver/lookup.h"
+#include "loaded_code.h"
 
 namespace cwsnap {
 namespace {
@@ -23,27 +25,16 @@ constexpr const char* kWithoutCommunicator[] = {
     "ncclGin*box*CreateRequirement",
 };
 
-std::atomic<void*> nccl, driver, is_capturing;
+std::atomic<void*> nccl, libcuda, is_capturing;
 std::atomic<uintptr_t> code_begin, code_end;
 
-void* loaded(const char* name) { return name && *name ? dlopen(name, RTLD_LAZY | RTLD_NOLOAD) : nullptr; }
-
-void* library_of(const void* address) {
-  Dl_info info;
-  return address && dladdr(address, &info) ? loaded(info.dli_fname) : nullptr;
-}
-
-template <typename Visitor>
-void each_segment(unsigned type, Visitor visit) {
-  auto each = [&](const dl_phdr_info& object) {
-    for (int i = 0; i < object.dlpi_phnum; ++i)
-      if (const auto& segment = object.dlpi_phdr[i]; segment.p_type == type)
-        visit(object, object.dlpi_addr + segment.p_vaddr, segment.p_memsz);
-    return 0;
-  };
-  using Each = decltype(each);
-  dl_iterate_phdr([](dl_phdr_info* one, size_t, void* it) { return (*static_cast<Each*>(it))(*one); }, &each);
-}
+// A function that we don't wrap, and that the job has looked up in NCCL. The list only grows, and so needs no
+// lock: dlsym may be called while the loader holds its own.
+struct LookedUp {
+  std::string name;
+  const LookedUp* next;
+};
+std::atomic<const LookedUp*> looked_up;
 
 // RTLD_NEXT does not find a library that was loaded locally, as torch's NCCL is.
 void* find_nccl() {
@@ -53,7 +44,7 @@ void* find_nccl() {
   for (const auto& name : names) {
     void* library = loaded(name.c_str());
     if (!library) continue;
-    void* landmark = dlsym(library, kLandmark);
+    void* landmark = real_dlsym(library, kLandmark);
     dlclose(library);
     if (!landmark) continue;
     each_segment(PT_LOAD, [&](const auto&, uintptr_t begin, size_t size) {
@@ -66,24 +57,13 @@ void* find_nccl() {
   return nullptr;
 }
 
-void add_imports(uintptr_t base, const ElfW(Dyn)* entry, std::set<std::string>& names) {
-  const ElfW(Sym)* symbols = nullptr;
-  const char* strings = nullptr;
-  uint32_t count = 0;
-  for (; entry->d_tag != DT_NULL; ++entry) {
-    // The loader relocates these entries unless they are read-only, as the vDSO's are.
-    const uintptr_t at = entry->d_un.d_ptr + (entry->d_un.d_ptr < base ? base : 0);
-    if (entry->d_tag == DT_SYMTAB) symbols = reinterpret_cast<const ElfW(Sym)*>(at);
-    if (entry->d_tag == DT_STRTAB) strings = reinterpret_cast<const char*>(at);
-    // The second word counts all symbols, or in GNU's table the unhashed ones, which come first.
-    if (entry->d_tag == DT_HASH || entry->d_tag == DT_GNU_HASH)
-      count = std::max(count, reinterpret_cast<const uint32_t*>(at)[1]);
-  }
-  for (uint32_t i = 0; symbols && strings && i < count; ++i) {
-    if (symbols[i].st_shndx != SHN_UNDEF) continue;
-    const char* name = strings + symbols[i].st_name;
-    if (!strncmp(name + (*name == 'p'), "nccl", 4)) names.insert(name);
-  }
+bool is_nccl_name(const char* name) { return !strncmp(name + (*name == 'p'), "nccl", 4); }
+
+void note_look_up(const char* name) {
+  for (const LookedUp* earlier = looked_up; earlier; earlier = earlier->next)
+    if (earlier->name == name) return;
+  auto* added = new LookedUp{name, looked_up};
+  while (!looked_up.compare_exchange_weak(added->next, added)) continue;
 }
 
 bool harmless(const std::string& name) {
@@ -95,7 +75,7 @@ bool harmless(const std::string& name) {
 
 template <typename... Arguments>
 int call_driver(const char* name, Arguments... arguments) {
-  void* function = driver ? dlsym(driver, name) : nullptr;
+  void* function = libcuda ? real_dlsym(libcuda, name) : nullptr;
   return function ? reinterpret_cast<int (*)(Arguments...)>(function)(arguments...) : 0;
 }
 
@@ -103,7 +83,7 @@ int call_driver(const char* name, Arguments... arguments) {
 
 void* nccl_symbol(const char* name) {
   if (!nccl) nccl = find_nccl();
-  return nccl ? dlsym(nccl, name) : nullptr;
+  return nccl ? real_dlsym(nccl, name) : nullptr;
 }
 
 bool is_nccl_code(const void* address) {
@@ -111,21 +91,26 @@ bool is_nccl_code(const void* address) {
   return at < code_end && at >= code_begin;
 }
 
+void* replace_nccl_function(const char* name, void* real) {
+  // Not a plugin's table, and not a function of a second copy of NCCL, to which our wrappers don't lead.
+  if (real != nccl_symbol(name)) return real;
+  if (void* wrapper = our_export(name)) return wrapper;
+  if (is_nccl_code(real)) note_look_up(name);  // otherwise it is a variable
+  return real;
+}
+
 std::vector<std::string> unknown_imports() {
-  std::set<std::string> names;
-  each_segment(PT_DYNAMIC, [&](const auto& object, uintptr_t at, size_t) {
-    add_imports(object.dlpi_addr, reinterpret_cast<const ElfW(Dyn)*>(at), names);
-  });
-  void* self = library_of(kLandmark);
+  std::set<std::string> names = linked_names(is_nccl_name);
+  for (const LookedUp* function = looked_up; function; function = function->next) names.insert(function->name);
   std::vector<std::string> unknown;
   for (const auto& name : names)
-    if (!harmless(name) && !dlsym(self, name.c_str()) && nccl_symbol(name.c_str())) unknown.push_back(name);
+    if (!harmless(name) && !our_export(name.c_str()) && nccl_symbol(name.c_str())) unknown.push_back(name);
   return unknown;
 }
 
 void cuda::find() {
-  if (!driver) driver = loaded("libcuda.so.1");
-  if (driver) is_capturing = dlsym(driver, "cuStreamIsCapturing");
+  libcuda = driver::library();
+  if (libcuda) is_capturing = real_dlsym(libcuda, "cuStreamIsCapturing");
 }
 
 Context cuda::current() {

@@ -16,7 +16,11 @@ inline thread_local int inside_nccl = 0;
 void* nccl_symbol(const char* name);
 bool is_nccl_code(const void* address);
 
-// Functions of NCCL that loaded code links, that we don't wrap, and that may take a communicator.
+// Returns our wrapper of `real`, which the job has looked up under `name`; `real` itself if we have none.
+void* replace_nccl_function(const char* name, void* real);
+
+// Functions of NCCL that loaded code links or has looked up, that we don't wrap, and that may take a
+// communicator.
 std::vector<std::string> unknown_imports();
 
 template <typename Signature>

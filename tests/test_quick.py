@@ -19,6 +19,7 @@ PROMISES = {
     "P10": "a tree runs at most once",
     "P11": "a running job needs no agent, runner or store",
     "P12": "an operation's cost does not grow with the history or with other users' jobs",
+    "P13": "what we can't see or prove counts as unsafe",
 }
 FEATURES = {
     "api", "cache", "certificates", "cluster", "containers", "drill", "encryption", "etcd", "export", "files",

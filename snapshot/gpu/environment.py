@@ -5,6 +5,7 @@ Based on NVIDIA's issues and users' reports (drivers 570 to 610); not tested on 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -50,10 +51,12 @@ WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
 knows the library's path. Older agents ignore it.
 """
 
-_AFTER_A_RESTORE = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
+_MUST_BE_ZERO = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
 """The names of the NCCL environment variables that must be 0 in a job. Otherwise the communicators that it
-creates after a restore fail or wait forever.
+creates after the driver has restored it fail or wait forever. The driver restores it after every take.
 """
+_ZERO = re.compile(r"\s*[+-]?(0[xX])?0+\s*")
+"""Matches a value that every release of NCCL reads as 0 (strtoll(3))."""
 
 
 def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
@@ -96,17 +99,23 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
     # AddressSanitizer ends a program in which it is not the first library.
     preloads.sort(key=lambda p: not p.rpartition("/")[2].startswith(("libasan.so", "libclang_rt.asan")))
     job["LD_PRELOAD"] = ":".join(preloads)
-    job.setdefault("VLLM_NCCL_SO_PATH", str(library.with_name("libcwnccl-named.so")))
     return job
+
+
+def settings_that_lose_job(environment: Mapping[str, str]) -> list[str]:
+    """Return the settings in a job's environment with which NCCL could not recreate its communicators after a
+    take.
+    """
+    return [
+        f"{name} is {environment.get(name, '')[:20] or 'unset'}"
+        for name in _MUST_BE_ZERO
+        if not _ZERO.fullmatch(environment.get(name, ""))
+    ]
 
 
 def settings_that_break_restore(environment: Mapping[str, str]) -> list[str]:
     """Return the settings in a job's environment that would break NCCL communicators created after
     a restore.
     """
-    wrong = [
-        f"{name} is {environment.get(name) or 'unset'}"
-        for name in _AFTER_A_RESTORE
-        if environment.get(name) != NEEDED[name]
-    ]
+    wrong = settings_that_lose_job(environment)
     return wrong if environment.get("NCCL_HOSTID") else [*wrong, "NCCL_HOSTID is unset"]

@@ -39,7 +39,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.network.nccl import plugin_control
-from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_findings
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_findings, sharing_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
@@ -185,6 +185,7 @@ class GpuTreeTake(TreeTake):
         self._begun = time.monotonic()
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()
+        sharing_findings.check_locked(map(int, self._gpu.pids))
         # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
         # the threads at once: nvidia-smi can take longer than the lease of NCCL's ranks.
         if self._gpu.pids:

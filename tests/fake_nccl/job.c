@@ -322,6 +322,8 @@ static int train(const char *program)
 	void *window;
 
 	MUST(cuCtxSetCurrent(CONTEXT_OF(rank)));
+	if (!strcmp(program, "nvls"))
+		setenv("NCCL_NVLS_ENABLE", "1", 1);
 	world = create("world", true);
 	second = create("second", false);
 	if (!strcmp(program, "spare") || work == overlap || work == ring)
@@ -331,8 +333,16 @@ static int train(const char *program)
 	if (!strcmp(program, "window"))
 		MUST(ncclCommWindowRegister(world, &window, sizeof(window), &window, 0));
 	if (!strcmp(program, "hidden")) {
-		typeof(ncclCommInitRank) *init = dlsym(dlopen("libnccl.so.2", RTLD_NOW), "ncclCommInitRank");
+		/* glibc's own dlsym goes past libcwnccl.so, as code does that links NCCL statically. */
+		typeof(dlsym) *find = dlsym(dlopen("libc.so.6", RTLD_NOW), "dlsym");
+		typeof(ncclCommInitRank) *init = find(dlopen("libnccl.so.2", RTLD_NOW), "ncclCommInitRank");
 		MUST(init(&hidden, size, shared_id("hidden"), rank));
+	}
+	if (!strcmp(program, "named")) { /* as JAX and vLLM reach NCCL */
+		void *nccl = dlopen("libnccl.so.2", RTLD_NOW);
+		typeof(ncclCommInitRank) *init = dlsym(nccl, "ncclCommInitRank");
+		typeof(ncclCommDestroy) *destroy = dlsym(nccl, "ncclCommDestroy");
+		MUST(destroy(world) ?: init(&world, size, shared_id("named"), rank));
 	}
 	MUST(pthread_create(&watching, NULL, watchdog, NULL));
 	if (threads)

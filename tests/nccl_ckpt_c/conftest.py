@@ -149,7 +149,9 @@ def nccl_builds(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("cwnccl")
     options = ["-shared", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     options += [f"-Wl,--version-script={SOURCES}/exports.map", "-pthread", "-ldl"]
-    compile_cc(sorted(SOURCES.glob("*.cc")), folder / "libcwnccl.so", *options)
+    compile_cc(
+        sorted([*SOURCES.glob("*.cc"), *SOURCES.glob("driver/*.cc")]), folder / "libcwnccl.so", *options
+    )
     fake_nccl.build(folder / "fake")
     (folder / "hollow").mkdir()
     hollow.build(folder / "hollow")
@@ -167,9 +169,10 @@ def start(nccl_builds: Path, tmp_path: Path, faults: Path) -> Iterator[Start]:
     log = tmp_path / "log"
     asan = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
 
-    def one(nccl: str = "fake", **variables: str) -> Rank:
+    def one(nccl: str = "fake", also_preloaded: Path | str = "", **variables: str) -> Rank:
         environment = {
-            "LD_PRELOAD": f"{nccl_builds}/libcwnccl.so {asan}",  # ours first: it must see who calls `bind`
+            # Ours first: it must see who calls `bind`.
+            "LD_PRELOAD": f"{nccl_builds}/libcwnccl.so {asan} {also_preloaded}",
             "ASAN_OPTIONS": "verify_asan_link_order=0:detect_leaks=0",
             "LD_LIBRARY_PATH": str(nccl_builds / nccl),
             "FAKE_NCCL_FAULTS": str(faults),

@@ -119,6 +119,19 @@ def test_ctrl_c_while_down(job: NcclJob) -> None:
     job.trains()
 
 
+def test_a_job_that_opens_nccl_by_name_is_taken(job: NcclJob) -> None:
+    job.start("named", 2)
+    job.take()
+    job.ends_well()
+
+
+def test_a_variable_that_the_jobs_script_changes_is_judged(job: NcclJob) -> None:
+    """The ranks start with NCCL_NVLS_ENABLE=0, and set it to 1 before NCCL reads it."""
+    job.start("nvls", 2)
+    job.take_fails(3, "preflight-refused", "NCCL_NVLS_ENABLE is 1")
+    job.trains()
+
+
 def test_a_hidden_communicator_is_found_after_down(job: NcclJob) -> None:
     job.start("hidden")
     job.take_fails(3, "nccl-refused", "NCCL Service")

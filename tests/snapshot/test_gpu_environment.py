@@ -25,9 +25,7 @@ def test_the_node_names_the_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path))
     job = with_libraries(sent)
     assert job["LD_PRELOAD"] == f"{tmp_path}/libcwnccl.so:libnccl.so.2:libjemalloc.so"
-    assert job["VLLM_NCCL_SO_PATH"] == f"{tmp_path}/libcwnccl-named.so"
     assert WANTS_LIBRARIES not in job
-    assert with_libraries({"VLLM_NCCL_SO_PATH": "mine"})["VLLM_NCCL_SO_PATH"] == "mine"
     sanitized = with_libraries({"LD_PRELOAD": "/lib/libasan.so.8 libnccl.so.2"})
     assert sanitized["LD_PRELOAD"] == f"/lib/libasan.so.8:{tmp_path}/libcwnccl.so:libnccl.so.2"
 

@@ -80,8 +80,13 @@ def settings_of(status: NcclStatus) -> Mapping[str, str]:
     """
     if "settings" in status:
         return dict(status["settings"])
+    return initial_environment(status["pid"])
+
+
+def initial_environment(pid: int) -> dict[str, str]:
+    """Return the environment that a process started with; nothing if it has exited."""
     with suppress(OSError):
-        words = os.fsdecode((PROC / str(status["pid"]) / "environ").read_bytes()).split("\0")
+        words = os.fsdecode((PROC / str(pid) / "environ").read_bytes()).split("\0")
         return dict(word.split("=", 1) for word in words if "=" in word)
     return {}
 

@@ -23,7 +23,8 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
-from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.network.nccl.control import initial_environment
+from cw_snapshot.snapshot.preflight.gpu import sharing_findings
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
@@ -161,7 +162,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             "start the job with `cw-snapshot run --gpu`, whose library recreates communicators. That needs "
             "NCCL as a shared library, and agents of this version",
         )
-    environment = _environment(one.member.pid)
+    environment = initial_environment(one.member.pid)
     if any(name.startswith("pt_nccl") for name in names):
         yield from _check_watchdog(environment, who, copied)
     if any("/libnccl.so" in m.name for m in one.mappings) and (
@@ -174,6 +175,8 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             f"{who} {', '.join(wrong)}",
             _START_FIX,
         )
+    yield from sharing_findings.findings(one)
+    # The next two signs are side effects. They also show in a process that has not loaded our library.
     if ipc := [name for name in one.files if name.startswith(_IPC)]:
         yield refusal(
             "cuda-ipc",
@@ -199,12 +202,6 @@ def _contexts(one: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
     if any(gpu.pids for gpu in gpus):
         return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
     return max(1, len(set(filter(_ONE_GPU.fullmatch, one.files))))
-
-
-def _environment(pid: int) -> dict[str, str]:
-    """Return the environment that a process started with."""
-    words = describe.read_proc_strings(procfs.PROC / str(pid) / "environ")
-    return dict(word.split("=", 1) for word in words if "=" in word)
 
 
 def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:

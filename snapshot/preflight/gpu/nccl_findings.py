@@ -13,12 +13,19 @@ from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus
-from cw_snapshot.snapshot.preflight.gpu import nccl_settings
+from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings
 from cw_snapshot.snapshot.preflight.job import socket_findings
 
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
+_JUDGED_BY_STATUS = {"nccl-environment"}
+"""The codes of findings about the environment that a process started with. For a rank we know better: its
+status has the variables as NCCL has read them.
+"""
+_GRAPHS = "NCCL calls in a CUDA graph"
+"""One of the refusals in a rank's status. These words are part of the control socket's protocol."""
 _CONNECTIONS = "too-many-connections"
 _RDMA = "uverbs"
 _IB_THREAD = "NCCL IbAsync"
@@ -28,7 +35,7 @@ take. One waits for ranks to join a new communicator (NCCL's bootstrap.cc). The 
 device's events (transport/net_ib); our stand-in for libibverbs keeps it away from the real device.
 """
 _BYPASS_FIX = (
-    "a library may call NCCL without going through libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
+    "a library calls NCCL without going through libcwnccl.so: load only one copy of NCCL, as a shared library"
 )
 _LEFTOVERS = {
     "/dev/shm/nccl-": ("nccl", "NCCL's shared memory is still in use", _BYPASS_FIX),
@@ -56,24 +63,34 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     and with the refusals that our NCCL wrapper, libcwnccl.so, reports.
     """
     closing, beside = _rdma_users(findings, statuses)
-    going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({_RDMA} if s["pid"] in closing else set()) for s in statuses}
+    resolved = _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
+    going = {s["pid"]: resolved | ({_RDMA} if s["pid"] in closing else set()) for s in statuses}
 
     def goes(finding: Finding) -> bool:
         mine = going.get(_pid_of(finding), ())
         code = _RDMA if _is_about_rdma(finding) else finding.code
         return code in mine or (code == _CONNECTIONS and bool(statuses))
 
-    what = "the job uses a part of NCCL that can't be recreated"
+    refused = [_feature_refusal(s["pid"], str(name)) for s in statuses for name in s["refusals"]]
+    return [*refused, *beside, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+
+
+def _feature_refusal(pid: int, feature: str) -> Finding:
     fix = (
-        "run it without CUDA graphs around collectives, symmetric memory and NCCL's device API; "
+        "run it without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "
         "docs/internals/nccl-library.md explains the other reasons"
     )
-    refused = [
-        Finding("nccl-feature", Severity.REFUSAL, what, f"pid {s['pid']} {str(name)[:100]}", fix)
-        for s in statuses
-        for name in s["refusals"]
-    ]
-    return [*refused, *beside, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+    if feature == _GRAPHS:
+        fix = framework_switches.against_graphs(_command_and_files(pid))
+    what = "the job uses a part of NCCL that can't be recreated"
+    return Finding("nccl-feature", Severity.REFUSAL, what, f"pid {pid} {feature[:100]}", fix)
+
+
+def _command_and_files(pid: int) -> list[str]:
+    with suppress(OSError, procfs.ProcessGoneError):
+        command = describe.read_proc_strings(procfs.PROC / str(pid) / "cmdline")
+        return [*command, *{mapping.name for mapping in procfs.mappings(pid)}]
+    return []
 
 
 def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo]) -> list[Finding]:

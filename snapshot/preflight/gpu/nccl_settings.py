@@ -12,8 +12,9 @@ from pathlib import PurePosixPath
 from typing import BinaryIO
 
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, settings_that_lose_job
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.nccl.control import NcclStatus, settings_of
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus, initial_environment, settings_of
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
 """The NCCL versions, numbered as by ncclGetVersion, in which a job can lose its net plugin in a take. They
@@ -33,6 +34,10 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     releases: dict[tuple[str, int], int] = {}
     for status in statuses:
         who, settings = f"pid {status['pid']}", settings_of(status)
+        # Libraries of earlier releases don't report these variables.
+        as_read = settings if "NCCL_NVLS_ENABLE" in settings else initial_environment(status["pid"])
+        if status["comms"]:
+            yield from check_environment(as_read, f"{who} ")
         with suppress(procfs.ProcessGoneError):
             if plugin := _lost_plugin(status, settings, releases):
                 yield Finding(
@@ -54,6 +59,22 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
                 "start the job with this version's `--gpu`, which sets NCCL_RUNTIME_CONNECT=0 unless you "
                 "have set it",
             )
+
+
+def check_environment(environment: Mapping[str, str], who: str = "") -> Iterator[Finding]:
+    """Yield a finding if NCCL's variables would break the communicators that a take or restore recreates.
+
+    :param who: begins the evidence.
+    """
+    fix = "leave that variable unset, also in the job's script and in nccl.conf, so that --gpu sets it"
+    losing = settings_that_lose_job(environment)
+    wrong = settings_that_break_restore(environment)
+    if losing:
+        what = "NCCL could not recreate its communicators after a take, which would lose the job"
+        yield Finding("nccl-environment", Severity.REFUSAL, what, who + ", ".join(losing), fix)
+    elif wrong:
+        what = "after a restore, NCCL may mix up its data"
+        yield Finding("nccl-environment", Severity.WARNING, what, who + ", ".join(wrong), fix)
 
 
 def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:

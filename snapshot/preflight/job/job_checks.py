@@ -55,7 +55,7 @@ class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
     Fix: see each finding. `take --force` tries anyway, except in an unsupported container or where it would
-    stop this command or the machine. If the dump fails, the job resumes.
+    stop this command or the machine, or lose the job. If the dump fails, the job resumes.
     """
 
     code = "preflight-refused"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from cw_snapshot.snapshot.findings import Finding, Severity, refusals
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import NEEDED, settings_that_break_restore, why_no_preload
+from cw_snapshot.snapshot.gpu.environment import NEEDED, why_no_preload
 from cw_snapshot.snapshot.gpu.inventory import NoInventoryError
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_settings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
@@ -19,9 +19,7 @@ _RAS = "NCCL_RAS_ENABLE"
 
 def findings(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
-    if wrong := settings_that_break_restore(environment):
-        what = "after a restore, NCCL may hang or mix up its data"
-        yield Finding("nccl-environment", Severity.WARNING, what, ", ".join(wrong), _UNSET)
+    yield from nccl_settings.check_environment(environment)
     if environment.get(_RAS) != NEEDED[_RAS]:
         what = "NCCL's RAS thread will outlive the communicators, so a job with NCCL can't be taken"
         yield Finding("nccl", Severity.REFUSAL, what, f"{_RAS} is {environment.get(_RAS) or 'unset'}", _UNSET)

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, nccl_settings
@@ -36,7 +37,8 @@ def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> 
 
 
 def codes(status: NcclStatus) -> list[str]:
-    return [finding.code for finding in nccl_findings.before_teardown([], [status])]
+    found = nccl_findings.before_teardown([], [status])
+    return [finding.code for finding in found if finding.code != "nccl-environment"]
 
 
 @pytest.mark.parametrize(
@@ -94,3 +96,30 @@ def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:
     ]
     for healthy in ({}, {"NCCL_NET_PLUGIN": "none"}, NAMED | for_snapshots("job", 0, {})):
         assert not list(nccl_settings.start_findings(healthy))
+
+
+@pytest.mark.parametrize(
+    ("at_start", "as_read", "severity"),
+    [
+        ({}, {}, None),
+        ({}, {"NCCL_NVLS_ENABLE": "2"}, Severity.REFUSAL),
+        ({}, {"NCCL_CUMEM_HOST_ENABLE": ""}, Severity.REFUSAL),
+        ({}, {"NCCL_NVLS_ENABLE": "off"}, Severity.REFUSAL),
+        ({}, {"NCCL_HOSTID": ""}, Severity.WARNING),
+        ({"NCCL_NVLS_ENABLE": "1"}, {"NCCL_NVLS_ENABLE": " 00"}, None),
+        ({"NCCL_NVLS_ENABLE": "1"}, None, Severity.REFUSAL),
+        ({}, None, None),
+    ],
+)
+def test_variables_are_judged_as_nccl_has_read_them(
+    tmp_path: Path, at_start: dict[str, str], as_read: dict[str, str] | None, severity: Severity | None
+) -> None:
+    """:param as_read: None for an older library, which does not report these variables."""
+    usual = for_snapshots("job", 0, {})
+    with rank(tmp_path, "2.30.7", "", usual | at_start) as status:
+        status["settings"] = {} if as_read is None else usual | as_read
+        stale = Finding("nccl-environment", Severity.WARNING, "by /proc", f"pid {status['pid']}")
+        found = nccl_findings.before_teardown([stale], [status])
+    assert [one.severity for one in found if one.code == "nccl-environment"] == (
+        [severity] if severity else []
+    )

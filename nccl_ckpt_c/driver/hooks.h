@@ -1,0 +1,23 @@
+// Puts our wrappers in front of the driver's functions that share GPU memory, however the job reaches them:
+// by linking, by dlsym (lookup.h) or by cuGetProcAddress.
+#pragma once
+
+namespace cwsnap::driver {
+
+// The handle of libcuda.so.1, or null while the job has not loaded it.
+void* library();
+// The driver's own function, or null.
+void* function(const char* name);
+
+// Returns our wrapper of `real`, which the job has found under `name`; `real` itself if we have none.
+void* replace(const char* name, void* real);
+bool is_watched(const char* name);
+
+// A newer variant of a watched function, such as cuMemMap_v2. We can't wrap it without knowing its arguments.
+// The job gets the driver's own, and can't be taken from then on.
+bool is_unknown_variant(const char* name);
+void refuse_unknown_variant(const char* name);
+// Refuses the unknown variants that code loaded since the last check links.
+void check_linked_functions();
+
+}  // namespace cwsnap::driver

@@ -1,0 +1,13 @@
+// Our dlsym. Preloading reaches only code that links a function. NCCL, the CUDA runtime, JAX and every user
+// of ctypes look functions up in a library's handle instead, so our dlsym gives them our wrappers.
+#pragma once
+
+namespace cwsnap {
+
+// The dlsym that the job would call without us. Our own look-ups use it, or they would find our wrappers.
+void* real_dlsym(void* library, const char* name);
+
+// Our own export of this name, or null.
+void* our_export(const char* name);
+
+}  // namespace cwsnap

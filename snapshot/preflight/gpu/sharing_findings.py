@@ -1,0 +1,117 @@
+"""Findings about GPU memory that a process shares with others.
+
+The driver accepts the lock of such a process. It then hangs in the checkpoint (multicast objects, IPC), or
+fails the restore for good (imports), and the job is lost. So these refusals must come before the checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar, refusal
+from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, shared_objects
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.preflight.gpu import framework_switches
+
+SHARED_CODE = "gpu-shared-memory"
+_NOUNS = {
+    SharingKind.IMPORTED: "imported allocation",
+    SharingKind.EXPORTED: "exported allocation",
+    SharingKind.MULTICAST: "multicast object",
+    SharingKind.IPC_IMPORTED: "imported IPC allocation",
+    SharingKind.IPC_EXPORTED: "exported IPC allocation",
+    SharingKind.IPC_EVENT: "IPC event",
+    SharingKind.MANAGED: "managed allocation",
+}
+_EXPORTS = (SharingKind.EXPORTED, SharingKind.IPC_EXPORTED)
+_NCCL_FIX = "start the job with `run --gpu`, leave NCCL_NVLS_ENABLE unset, and use none of NCCL's windows"
+
+
+class GpuMemorySharedError(CwError):
+    """When its GPU calls were blocked, the job shared GPU memory, and the driver would have lost it. No
+    memory was moved; the job runs on.
+
+    Fix: see each finding. If the job shares memory only for a moment, take again.
+    """
+
+    code = "gpu-memory-shared"
+    exit_code = ExitCode.REFUSED
+
+
+def findings(process: ProcessInfo) -> Iterator[Finding]:
+    """Yield the findings for a running process that uses CUDA. What NCCL has made is left out, because it
+    goes with the communicators.
+    """
+    pid = process.member.pid
+    who = f"pid {pid} ({process.comm})"
+    try:
+        table = shared_objects(pid, process.mappings)
+    except OSError:  # it has exited, or started another program; check_locked reads whatever is there by then
+        return
+    if table is None:
+        yield _unwatched(f"{who} has not loaded this release's libcwnccl.so")
+    for objects in table or ():
+        # After a restore, NCCL can't make multicast objects again (users' reports of driver 580).
+        if not objects.by_nccl or objects.kind is SharingKind.MULTICAST:
+            yield _finding(who, objects)
+
+
+def check_locked(pids: Iterable[int]) -> None:
+    """Prove that processes whose GPU calls are blocked share nothing. Preflight's answer is not enough: the
+    job has run on since, and NCCL may have left something behind.
+
+    :raises GpuMemorySharedError: one does, or its memory can't be read.
+    """
+    found = []
+    for pid in pids:
+        try:
+            table = shared_objects(pid, procfs.mappings(pid))
+        except (OSError, procfs.ProcessGoneError) as error:
+            raise GpuMemorySharedError(evidence=[f"pid {pid} could not be checked: {error}"]) from error
+        for objects in table or ():
+            # NCCL exports the job's own buffers when they are registered. Its peers' imports are gone, or
+            # they are refused themselves, and an export alone does no harm.
+            if objects.by_nccl and objects.kind in _EXPORTS:
+                continue
+            found.append(_finding(f"pid {pid}", objects))
+    # The other findings were preflight's too, and the user may have forced them.
+    shared = [finding for finding in found if finding.code == SHARED_CODE]
+    if shared:
+        raise GpuMemorySharedError(evidence=[str(finding) for finding in merge_similar(shared)])
+
+
+def _unwatched(evidence: str) -> Finding:
+    what = "we can't see whether the process shares GPU memory with others; if so, a take loses the job"
+    fix = "start the job with `cw-snapshot run --gpu`, and keep libcwnccl.so first in its LD_PRELOAD"
+    return Finding("gpu-unwatched", Severity.WARNING, what, evidence, fix)
+
+
+def _finding(who: str, objects: SharedObjects) -> Finding:
+    if objects.kind is SharingKind.OTHER_DLSYM:
+        return _unwatched(f"{who} uses the dlsym of {objects.library}")
+    if objects.kind is SharingKind.UNKNOWN_FUNCTION:
+        return refusal(
+            "gpu-unknown-function",
+            "the job has a newer function of the driver, through which it could share GPU memory unseen",
+            f"{who} {objects.library}",
+            "upgrade cw-snapshot and start the job again; `--force` if you know that it shares no GPU memory",
+        )
+    plural = "" if objects.count == 1 else "s"
+    evidence = (
+        f"{who} has {objects.count} {_NOUNS[objects.kind]}{plural} of {objects.library or 'other libraries'}"
+    )
+    if objects.kind is SharingKind.MANAGED:
+        return refusal(
+            "managed-memory",
+            "the job uses managed memory, which the driver can't checkpoint",
+            evidence,
+            "allocate with cudaMalloc; optimizers named paged use managed memory",
+        )
+    return refusal(
+        SHARED_CODE,
+        "the job shares GPU memory between processes, and the driver would lose it in a take",
+        evidence,
+        _NCCL_FIX if objects.by_nccl else framework_switches.against_sharing(objects),
+    )
