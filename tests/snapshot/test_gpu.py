@@ -172,7 +172,10 @@ def test_what_the_driver_can_not_do() -> None:
         return {f.code for f in gpu_findings.findings([one], gpus)}
 
     assert CudaBackend.find([facts("/dev/null"), facts("/dev/nvidiactl")]) == [os.getpid()]
-    assert codes(facts("/dev/nvidiactl", maps=("/dev/nvidia-uvm",)), gpu("a")) == {"gpu-untested"}
+    assert codes(facts("/dev/nvidiactl", maps=("/dev/nvidia-uvm",)), gpu("a")) == {
+        "gpu-untested",
+        "gpu-unwatched",
+    }
     assert "managed-memory" in codes(facts("/dev/nvidiactl", maps=("/dev/nvidia-uvm",) * 2))
     assert "nccl" in codes(facts("/dev/nvidiactl", maps=("/dev/shm/nccl-Ab12",)))
     assert "gpu-mig" in codes(facts("/dev/nvidiactl"), replace(gpu("a"), mig=True))

@@ -72,7 +72,7 @@ def test_the_plugin_over_rdma(variables: str, with_gpu: list[str], without: list
 
 @pytest.mark.root
 def test_gpus_that_no_take_accepts(machine: fake_gpu.Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert codes("NCCL_NVLS_ENABLE=1 NCCL_RAS_ENABLE=1") == ["nccl", "nccl-environment"]
+    assert codes("NCCL_NVLS_ENABLE=1 NCCL_RAS_ENABLE=1") == ["nccl-environment", "nccl"]
     machine.show(mig=[1])
     assert (codes(), codes("CUDA_VISIBLE_DEVICES=MIG-1234")) == ([], ["gpu-mig"])
     machine.show()
