@@ -38,7 +38,8 @@ class Wrappers<watch> {
   static void* around(void* real) { return choose(real, std::make_index_sequence<kCount>()); }
 
  private:
-  static constexpr size_t kCount = 12;
+  // Up to five names share one `watch`, and each may have four addresses.
+  static constexpr size_t kCount = 20;
   static inline std::atomic<void*> reals_[kCount];
 
   template <size_t number>
