@@ -22,7 +22,12 @@ OPTIONS = {
     "least-privilege": "leastPrivilege=true",
     "selinux": "selinux=true",
     "host-folder": "hostFolder=/home/kubernetes/bin/cws",
+    "gpu": "gpu=true",
 }
+TOGETHER = [[one for one in OPTIONS if one != other] for other in ("gpu", "least-privilege")]
+"""The most components that go together."""
+GPU_EXAMPLE = CHART / "examples/gpu-values.yaml"
+GKE_EXAMPLE = CHART / "examples/gke-values.yaml"
 
 
 def run(program: str, *words: object) -> str:
@@ -36,11 +41,19 @@ def objects(text: str) -> dict[tuple[str, str, str], Any]:
     return {(o["kind"], o["metadata"].get("namespace", ""), o["metadata"]["name"]): o for o in found}
 
 
+def rendered(*words: object) -> dict[tuple[str, str, str], Any]:
+    return objects(run("helm", "template", CHART, *words))
+
+
+def agents_pod(found: dict[tuple[str, str, str], Any]) -> Any:
+    return found["DaemonSet", "cw-snapshot", "agent"]["spec"]["template"]
+
+
 def test_every_component_is_a_value() -> None:
     assert {file.parent.name for file in CHART.glob("*/kustomization.yaml")} == {"base", *OPTIONS}
 
 
-@pytest.mark.parametrize("components", [[], *([one] for one in OPTIONS), list(OPTIONS)], ids="+".join)
+@pytest.mark.parametrize("components", [[], *([one] for one in OPTIONS), *TOGETHER], ids="+".join)
 def test_the_chart_renders_what_kustomize_does(components: list[str], tmp_path: Path) -> None:
     copy = shutil.copytree(CHART, tmp_path / "copy")
     settings = {"name": "settings", "namespace": "cw-snapshot", "behavior": "merge"}
@@ -51,8 +64,8 @@ def test_the_chart_renders_what_kustomize_does(components: list[str], tmp_path: 
     values = ["image=example.org/cw:1", "settings.CW_SNAPSHOT_THREADS=8", *map(OPTIONS.get, components)]
     chosen = [f"--set={value}" for value in values]
     run("helm", "lint", "--strict", CHART, *chosen)
-    ours = objects(run("helm", "template", CHART, *chosen))
-    pod = ours["DaemonSet", "cw-snapshot", "agent"]["spec"]["template"]
+    ours = rendered(*chosen)
+    pod = agents_pod(ours)
     del pod["metadata"]["annotations"]["checksum/settings"]  # kustomize renames the ConfigMap instead
     assert ours == objects(run("kubectl", "kustomize", copy))
 
@@ -66,6 +79,94 @@ def test_a_misspelled_value_is_refused() -> None:
 def test_a_value_of_the_wrong_type_is_refused(value: str) -> None:
     with pytest.raises(AssertionError, match="must be a"):
         run("helm", "template", CHART, value)
+
+
+@pytest.mark.parametrize(
+    ("values", "told"),
+    [
+        ("--set-string=gpu=false", '"gpu" must be a bool'),
+        ("--set=gpu=true,leastPrivilege=true", "set leastPrivilege=false"),
+        ("--set=imagePullSecrets=registry", '"imagePullSecrets" must be a list'),
+        ("--set=imagePullSecrets={registry}", "must be a map with a name"),
+        ("--set=serviceAccount.name=mine", 'no value "serviceAccount.name"'),
+        ("--set=serviceAccount.annotations=role", "must be a map"),
+        (r"--set=podLabels.app\.kubernetes\.io/name=mine", "find each other"),
+        ("--set=extraVolumes[0].name=state", 'already has a volume "state"'),
+        ("--set=extraVolumeMounts[0].name=data", 'no volume "data"'),
+    ],
+)
+def test_values_that_cannot_work_are_refused(values: str, told: str) -> None:
+    with pytest.raises(AssertionError, match=told):
+        rendered(values)
+
+
+def test_one_file_installs_agents_for_gpus_from_a_private_registry() -> None:
+    found = rendered("--values", GPU_EXAMPLE)
+    pod = agents_pod(found)["spec"]
+    assert pod["runtimeClassName"] == "nvidia"
+    assert pod["imagePullSecrets"] == [{"name": "registry"}]
+    images = {container["image"] for container in pod["initContainers"] + pod["containers"]}
+    assert images == {yaml.safe_load(GPU_EXAMPLE.read_text())["image"]}
+    settings = found["ConfigMap", "cw-snapshot", "settings"]["data"]
+    assert settings["NVIDIA_VISIBLE_DEVICES"] == "all"
+    assert settings["NVIDIA_DRIVER_CAPABILITIES"] == "compute,utility"
+    policy = yaml.safe_load(found["ConfigMap", "cw-snapshot", "policy"]["data"]["policy.yaml"])
+    assert policy["policies"][0]["gpu"] is True
+    account = found["ServiceAccount", "cw-snapshot", "agent"]
+    assert list(account["metadata"]["annotations"]) == ["eks.amazonaws.com/role-arn"]
+
+
+def test_another_role_replaces_the_pods() -> None:
+    first, second = (agents_pod(rendered(f"--set=serviceAccount.annotations.role={one}")) for one in "ab")
+    assert first != second
+
+
+def test_gpu_keeps_the_users_policy_and_runtime_class() -> None:
+    found = rendered("--set=gpu=true,policy=mine,runtimeClassName=nvidia-cdi")
+    assert found["ConfigMap", "cw-snapshot", "policy"]["data"] == {"policy.yaml": "mine"}
+    assert agents_pod(found)["spec"]["runtimeClassName"] == "nvidia-cdi"
+
+
+def test_the_driver_can_come_from_a_folder_of_the_node() -> None:
+    wanted = yaml.safe_load(GKE_EXAMPLE.read_text())
+    pod = agents_pod(rendered("--values", GKE_EXAMPLE))["spec"]
+    plain = agents_pod(rendered(f"--set=image={wanted['image']},hostFolder={wanted['hostFolder']}"))["spec"]
+    plain["affinity"] = wanted["affinity"]
+    plain["volumes"] += wanted["extraVolumes"]
+    for container in plain["containers"][:2]:
+        container["env"] = container.get("env", []) + wanted["extraEnv"]
+        container["volumeMounts"] += wanted["extraVolumeMounts"]
+    assert pod == plain
+
+
+def test_values_are_passed_on(tmp_path: Path) -> None:
+    of_pod = {"tolerations": [{"key": "gpu", "operator": "Exists"}], "priorityClassName": "high"}
+    values = of_pod | {
+        "podLabels": {"azure.workload.identity/use": True},
+        "podAnnotations": {"port": 9465},
+        "imagePullPolicy": "Always",
+        "resources": {"requests": {"cpu": 4}},
+        "updateStrategy": {"rollingUpdate": {"maxUnavailable": "10%"}},
+    }
+    (tmp_path / "values.yaml").write_text(json.dumps(values))
+    agents = rendered("--values", tmp_path / "values.yaml")["DaemonSet", "cw-snapshot", "agent"]["spec"]
+    assert agents["updateStrategy"] == values["updateStrategy"]
+    assert agents["template"]["metadata"]["labels"]["azure.workload.identity/use"] == "true"
+    assert agents["template"]["metadata"]["annotations"]["port"] == "9465"
+    pod = agents["template"]["spec"]
+    assert {name: pod[name] for name in of_pod} == of_pod
+    assert {one["imagePullPolicy"] for one in pod["initContainers"] + pod["containers"]} == {"Always"}
+    changed = [one["name"] for one in pod["containers"] if one["resources"] == values["resources"]]
+    assert changed == ["agent", "policy"]
+
+
+def test_the_first_charts_values_suffice(tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` renders a new chart with the defaults of the old one."""
+    copy = shutil.copytree(CHART, tmp_path / "copy")
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    first = "image settings policy nodeSelector healing leastPrivilege selinux hostFolder"
+    (copy / "values.yaml").write_text(json.dumps({name: defaults[name] for name in first.split()}))
+    assert objects(run("helm", "template", copy)) == rendered()
 
 
 def test_install_and_upgrade(tmp_path: Path) -> None:
@@ -83,6 +184,10 @@ def test_install_and_upgrade(tmp_path: Path) -> None:
         run("helm", *helm)
         with pytest.raises(AssertionError, match="NotFound"):
             server.ask("GET", role)
-        run("helm", *helm, "--set=nodeSelector.pool=gpu", *(f"--set={one}" for one in OPTIONS.values()))
+        run("helm", *helm, "--set=nodeSelector.pool=gpu", *(f"--set={OPTIONS[one]}" for one in TOGETHER[0]))
         server.ask("GET", role)
         assert server.ask("GET", agents)["spec"]["template"]["spec"]["nodeSelector"]["pool"] == "gpu"
+        for example, runtime_class in ((GPU_EXAMPLE, "nvidia"), (GKE_EXAMPLE, None)):
+            run("helm", *helm, "--values", example)
+            pod = server.ask("GET", agents)["spec"]["template"]["spec"]
+            assert pod.get("runtimeClassName") == runtime_class

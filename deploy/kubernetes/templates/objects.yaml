@@ -1,18 +1,18 @@
-{{- range $name, $_ := .Values }}
-  {{- if not (has $name (list "image" "settings" "policy" "nodeSelector" "healing" "leastPrivilege" "selinux" "hostFolder" "global")) }}
-    {{- fail (printf "there is no value %q; values.yaml lists them" $name) }}
-  {{- end }}
-{{- end }}
-{{- /* The text "false" would count as true, and grant the rights. */}}
-{{- range $name, $kind := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
-  {{- if not (kindIs $kind (get $.Values $name)) }}
-    {{- fail (printf "the value %q must be a %s, as in values.yaml; not %s" $name $kind (toJson (get $.Values $name))) }}
-  {{- end }}
-{{- end }}
+{{- include "check-values" .Values }}
 {{- $base := .Files.Get "base/kustomization.yaml" | fromYaml }}
+{{- $gpu := .Files.Get "gpu/kustomization.yaml" | fromYaml }}
+{{- $account_annotations := dict }}
+{{- include "set-as-text" (dict "to" $account_annotations "values" (.Values.serviceAccount | default dict).annotations) }}
 {{- range without $base.resources "agent.yaml" }}
+  {{- range $text := $.Files.Get (print "base/" .) | splitList "\n---\n" }}
+    {{- $object := fromYaml $text }}
+    {{- if and $account_annotations (eq $object.kind "ServiceAccount") }}
+      {{- $_ := set $object.metadata "annotations" $account_annotations }}
+      {{- $text = toYaml $object }}
+    {{- end }}
 ---
-{{ $.Files.Get (print "base/" .) }}
+{{ $text }}
+  {{- end }}
 {{- end }}
 {{- if .Values.healing }}
 ---
@@ -20,12 +20,16 @@
 {{- end }}
 
 {{- $settings := dict }}
-{{- range (first $base.configMapGenerator).literals }}
+{{- $literals := (first $base.configMapGenerator).literals }}
+{{- $policy_file := "base/policy.yaml" }}
+{{- if .Values.gpu }}
+  {{- $literals = concat $literals (first $gpu.configMapGenerator).literals }}
+  {{- $policy_file = "gpu/policy.yaml" }}
+{{- end }}
+{{- range $literals }}
   {{- $_ := set $settings (splitn "=" 2 .)._0 (splitn "=" 2 .)._1 }}
 {{- end }}
-{{- range $name, $value := .Values.settings }}
-  {{- $_ := set $settings $name (kindIs "string" $value | ternary $value (toJson $value)) }}
-{{- end }}
+{{- include "set-as-text" (dict "to" $settings "values" .Values.settings) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -35,11 +39,15 @@ data: {{ toJson $settings }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: policy, namespace: cw-snapshot}
-data: {policy.yaml: {{ .Values.policy | default (.Files.Get "base/policy.yaml") | toJson }}}
+data: {policy.yaml: {{ .Values.policy | default (.Files.Get $policy_file) | toJson }}}
 
 {{- $agent := .Files.Get "base/agent.yaml" | fromYaml }}
 {{- $pod := $agent.spec.template.spec }}
 {{- $_ := set $agent.spec.template.metadata.annotations "checksum/settings" (toJson $settings | sha256sum) }}
+{{- /* A cloud gives a pod its account's role only when the pod is created. */}}
+{{- with $account_annotations }}
+  {{- $_ := set $agent.spec.template.metadata.annotations "checksum/account" (toJson . | sha256sum) }}
+{{- end }}
 {{- $_ := mergeOverwrite $pod.nodeSelector .Values.nodeSelector }}
 {{- range concat $pod.initContainers $pod.containers }}
   {{- $_ := set . "image" $.Values.image }}
@@ -65,5 +73,9 @@ data: {policy.yaml: {{ .Values.policy | default (.Files.Get "base/policy.yaml") 
     {{- end }}
   {{- end }}
 {{- end }}
+{{- if and .Values.gpu (kindIs "invalid" .Values.runtimeClassName) }}
+  {{- $_ := set $pod "runtimeClassName" (first ((first $gpu.patches).patch | fromYamlArray)).value }}
+{{- end }}
+{{- include "pass-through" (dict "agent" $agent "values" .Values) }}
 ---
 {{ toYaml $agent }}

@@ -54,3 +54,10 @@ def test_one_setting_reaches_every_use_of_the_host_folder() -> None:
     assert agents["fieldPaths"] == ["spec.template.spec.volumes.[name=standby].hostPath.path"]
     key, value = volumes["select"]["labelSelector"].split("=")
     assert claimed["metadata"]["labels"][key] == value
+
+
+def test_the_policy_for_gpus_differs_only_in_that() -> None:
+    plain = yaml.safe_load((DEPLOY / "base/policy.yaml").read_text())
+    for policy in plain["policies"]:
+        policy["gpu"] = True
+    assert yaml.safe_load((DEPLOY / "gpu/policy.yaml").read_text()) == plain
