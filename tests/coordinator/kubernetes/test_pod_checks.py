@@ -12,6 +12,27 @@ from cw_snapshot.coordinator.kubernetes.pod_checks import pod_refusals
 from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
 from cw_snapshot.coordinator.kubernetes.pods import CORDON
 
+HOST = "kubernetes.io/hostname"
+ADMITTED = {"kueue.x-k8s.io/workload": "job-big-1a2b3"}
+IN_A_RACK = {"kueue.x-k8s.io/podset-required-topology": "example.com/rack"}
+
+
+def template(**spec: object) -> Callable[..., None]:
+    return lambda pod, job, claim: job["spec"].update(template={"spec": spec})
+
+
+def annotated(annotations: dict[str, str]) -> Callable[..., None]:
+    return lambda pod, job, claim: pod["metadata"].update(annotations=annotations)
+
+
+def affinity(*terms: object) -> Callable[..., None]:
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
+    return template(affinity={"nodeAffinity": required})
+
+
+def term(key: str, operator: str, *values: str, kind: str = "matchExpressions") -> object:
+    return {kind: [{"key": key, "operator": operator, "values": values}]}
+
 
 @pytest.mark.parametrize(
     ("change", "code"),
@@ -28,6 +49,20 @@ from cw_snapshot.coordinator.kubernetes.pods import CORDON
         (lambda pod, job, claim: pod["spec"].update(tolerations=[{"key": CORDON}]), None),
         (lambda pod, job, claim: pod["spec"].update(tolerations=[{"effect": "NoExecute"}]), None),
         (lambda pod, job, claim: pod["spec"].update(tolerations=[{}]), "pod-tolerates-cordon"),
+        (template(schedulingGates=[{"name": "kueue.x-k8s.io/topology"}]), "pod-kueue-topology"),
+        (template(schedulingGates=[{"name": "example.com/quota"}]), None),
+        (annotated(ADMITTED | IN_A_RACK), "pod-kueue-topology"),
+        (annotated(ADMITTED), None),
+        (annotated(IN_A_RACK), None),
+        (template(nodeName="n1"), "pod-bound-to-node"),
+        (template(nodeSelector={HOST: "n1"}), "pod-bound-to-node"),
+        (template(nodeSelector={"pool": "gpu"}), None),
+        (affinity(term(HOST, "In", "n1")), "pod-bound-to-node"),
+        (affinity(term("metadata.name", "In", "n1", kind="matchFields")), "pod-bound-to-node"),
+        (affinity(term(HOST, "In", "n1", "n2")), None),
+        (affinity(term(HOST, "In", "n1"), term(HOST, "In", "n2")), None),
+        (affinity(term(HOST, "In", "n1"), term("pool", "In", "gpu")), None),
+        (affinity(term(HOST, "NotIn", "n2")), None),
     ],
 )
 def test_refusals(
