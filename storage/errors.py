@@ -294,7 +294,8 @@ class StoreNotPermittedError(StoreError):
 class StoreKeysError(StoreNotPermittedError):
     """The store {store} did not accept the S3 credentials: {what}.
 
-    Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE.
+    Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE. With a
+    role, check that its service answers on this node.
     """
 
     code = "store-keys"

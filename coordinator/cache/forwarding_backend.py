@@ -13,11 +13,14 @@ from cw_snapshot.storage.pages import Bytes
 
 
 class ForwardingBackend(Backend):
-    """A backend that forwards every call to the store at `url`, which it opens on first use."""
+    """A backend that forwards every call to the store at `url`, which it opens on first use.
 
-    def __init__(self, url: str) -> None:
+    :param known_to_work: as for `open_backend`.
+    """
+
+    def __init__(self, url: str, *, known_to_work: bool = False) -> None:
         self._url = url
-        self._store: Callable[[], Backend] = cache(lambda: open_backend(url))
+        self._store: Callable[[], Backend] = cache(lambda: open_backend(url, known_to_work=known_to_work))
 
     @property
     def location(self) -> str:

@@ -114,7 +114,7 @@ class ParallelRestore:
                 self._done[-1] += int(zeros[:, 1].sum())
         workers, settings = min(len(large), self._most_workers), self._settings
         threads, downloads = min(MOST_THREADS, settings.threads // workers), settings.upload_limit // workers
-        opener = self._open_caches or partial(open_backend, repository_url(settings))
+        opener = self._open_caches or partial(open_backend, repository_url(settings), known_to_work=True)
         config, memory = self._repository.config, self._memory // workers - PROCESS_BYTES
         return [
             RestoreTask(part, destinations, opener, config, threads, downloads, memory)

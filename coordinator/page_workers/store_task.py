@@ -109,7 +109,11 @@ class StoreTask:
             else numa_nodes.node_of_file(source.fd, source.ranges)
         )
         monitor = PipelineMonitor()
-        backend = _PackBackend(self.url, self.cache, parent) if self.cache else open_backend(self.url)
+        backend = (
+            _PackBackend(self.url, self.cache, parent)
+            if self.cache
+            else open_backend(self.url, known_to_work=True)
+        )
         writer = StreamWriter(
             monitor,
             Repository(backend, self.config),
@@ -178,7 +182,7 @@ class _PackBackend(ForwardingBackend):
     """Writes packs to the node's cache, and to the store once that has failed."""
 
     def __init__(self, url: str, cache: CacheEntry, parent: ParentLink) -> None:
-        super().__init__(url)
+        super().__init__(url, known_to_work=True)
         self._cache, self._parent = cache, parent
         self._uncached = threading.Event()
 

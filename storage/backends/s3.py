@@ -5,8 +5,9 @@ behind. `put_if_absent` is a PUT with `If-None-Match: *`. Some servers ignore th
 for this, and records the result in the repository's config.
 
 Every request is retried with randomized backoff while the store is unreachable or overloaded, for as many
-seconds as the option `patience=` in the S3 address says. A store that has never answered gets only a short
-time: a wrong address is then more likely than an outage.
+seconds as the option `patience=` in the S3 address says. So is fetching credentials from a role's service.
+A store that has never answered gets only a short time: a wrong address or missing credentials are then more
+likely than an outage.
 """
 
 from __future__ import annotations
@@ -44,9 +45,11 @@ from cw_snapshot.storage.backends.s3_errors import (
     NO_CHECKSUMS,
     UNSUPPORTED,
     code_of,
+    fix_for_refused_upload,
+    is_transient,
     translate_error,
 )
-from cw_snapshot.storage.backends.s3_upload import UploadBody, checksum_arguments
+from cw_snapshot.storage.backends.s3_upload import UploadBody, checksum_arguments, encryption_arguments
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
     ObjectTooShortError,
@@ -73,6 +76,10 @@ _AUTO_CHECKSUMS = ("crc32", "off", "md5")
 only MD5, which is slow, and demand it with object lock.
 """
 _LARGE_BODY = 1 << 20
+_VIRTUAL_BY_PROFILE = (
+    "the AWS profile's addressing_style puts the bucket in the host name; `path_style=true` in the address "
+    "overrides that"
+)
 
 T = TypeVar("T")
 
@@ -83,11 +90,12 @@ class _ServerState:
     All copies of one `S3Backend` share it, so that none has to find it out again.
     """
 
-    uploader: DirectClient
-    checksum: str
+    uploader: DirectClient | None = None
+    """None until the first write probes the store."""
+    checksum: str = "off"
     """The kind of checksum that is sent with each upload to this S3 server, such as `crc32` or `md5`."""
     answers: bool = False
-    """Whether the server has responded at least once."""
+    """Whether the server has responded at least once, to this process or to the one that started it."""
     writable: bool = False
     """Whether a write has succeeded."""
     versioned: bool | None = None
@@ -100,16 +108,21 @@ class _ServerState:
 class S3Backend(Backend):
     """Stores objects below a prefix of an S3 bucket. :class:`Backend` states the contract."""
 
-    def __init__(self, address: S3Address) -> None:
-        """Create a client without sending a request.
+    def __init__(self, address: S3Address, *, known_to_work: bool = False) -> None:
+        """Find the credentials and create a client, without sending the store a request.
 
-        :raises StoreKeysError: the profile that the environment names does not exist.
+        :param known_to_work: another process has used this address with the same environment. So even the
+            first failure is retried for all of `patience=`.
+        :raises StoreKeysError: the environment's profile does not exist, or no credentials could be fetched.
         """
         self.address = address
         self._stopped: Callable[[], bool] = lambda: False
+        self._server = _ServerState(answers=known_to_work)
+        self._clients = self._retry(self._create_clients)
+
+    def _create_clients(self) -> S3Clients:
         with self._translating_errors("connect"):
-            self._clients = S3Clients(address)
-        self._server = _ServerState(self._clients.reader, "off")  # until the first write has probed the store
+            return S3Clients(self.address)
 
     @property
     def location(self) -> str:
@@ -203,7 +216,7 @@ class S3Backend(Backend):
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
-            if not isinstance(error, StoreUnreachableError):  # only a GET returns the reason
+            if not is_transient(error):  # only a GET returns the reason
                 self._retry(lambda: self._get(name, 0, 1))
             raise
 
@@ -256,8 +269,7 @@ class S3Backend(Backend):
                 else:
                     self._server.writable = True
                     return True
-            if wanted != "auto" and type(refusals[0]) is StoreError:
-                refusals[0].fix = f"remove `checksum={wanted}` from the address: the store may need another."
+            refusals[0].fix = fix_for_refused_upload(refusals[0], self.address)
             raise refusals[0]
 
     def _probe(self) -> None:
@@ -271,7 +283,9 @@ class S3Backend(Backend):
             raise StoreError(store=self.location, what=what, evidence=[name])
 
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:
-        more = checksum_arguments(self._server.checksum, data) | conditions
+        assert self._server.uploader, "the checksum is negotiated before the first write"
+        more = checksum_arguments(self._server.checksum, data) | encryption_arguments(self.address)
+        more |= conditions
         self._request(
             "put", name, self._server.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
         )
@@ -319,8 +333,14 @@ class S3Backend(Backend):
 
     def _request(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
         """Send one request, without retries."""
-        with self._translating_errors(f"{verb} {name}"):
-            answer = call(Bucket=self.address.bucket, **what)
+        try:
+            with self._translating_errors(f"{verb} {name}"):
+                answer = call(Bucket=self.address.bucket, **what)
+        except StoreError as error:
+            # The profile may be meant for another store, and this one may lack such names.
+            if self._clients.virtual_by_profile and not self._server.answers:
+                error.evidence.append(_VIRTUAL_BY_PROFILE)
+            raise
         self._server.answers = True
         return answer
 
@@ -360,7 +380,7 @@ class S3Backend(Backend):
             return self._stopped() or time.monotonic() - begun >= limit.total_seconds()
 
         again = tenacity.Retrying(
-            retry=tenacity.retry_if_exception_type(StoreUnreachableError),
+            retry=tenacity.retry_if_exception(is_transient),
             wait=tenacity.wait_random_exponential(_SHORTEST_WAIT, _LONGEST_WAIT),
             stop=enough,
             sleep=self._sleep,
@@ -368,8 +388,9 @@ class S3Backend(Backend):
         )
         try:
             return again(tried)
-        except StoreUnreachableError as error:
-            error.evidence.append(f"tried {tries} times in {time.monotonic() - begun:.0f} s")
+        except StoreError as error:
+            if is_transient(error):
+                error.evidence.append(f"tried {tries} times in {time.monotonic() - begun:.0f} s")
             raise
 
     def _sleep(self, seconds: float) -> None:
@@ -398,10 +419,12 @@ def _read_body(body: Any, size: int, asked: int | None, buffer: memoryview | Non
     return data[:at]
 
 
-def open_s3(url: str) -> S3Backend:
-    """Return the backend for an `s3://` address, without sending a request.
+def open_s3(url: str, *, known_to_work: bool = False) -> S3Backend:
+    """Return the backend for an `s3://` address, without sending the store a request.
 
+    :param known_to_work: as for `S3Backend`.
     :raises UnsupportedUrlError: the address is invalid.
-    :raises StoreKeysError: the environment names a profile that does not exist.
+    :raises StoreKeysError: the environment names a profile that does not exist, or no credentials could
+        be fetched.
     """
-    return S3Backend(parse_s3(url))
+    return S3Backend(parse_s3(url), known_to_work=known_to_work)

@@ -4,11 +4,14 @@ Query options, each allowed once:
 
 `endpoint`      URL of the server; default: `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL` or the AWS profile's
 `region`        the bucket's region; default: from AWS's variables or profile, else `us-east-1`
-`path_style`    `true`: the bucket in the URL's path, `false`: in the host name; default: `false` only for AWS
+`path_style`    `true`: the bucket in the URL's path, `false`: in the host name; default: as the profile's
+                `addressing_style` says, else `false` only for AWS
 `ca`            file with the certificate authorities to trust; default: `AWS_CA_BUNDLE`, then the system's
 `checksum`      sent with each upload: `auto` (whichever the server accepts), `crc64nvme`, `crc32`, `off`
 `client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
 `patience`      seconds that one request is retried while the store does not answer; default: 300
+`sse`           the server-side encryption that each upload asks for: `AES256`, `aws:kms` or `aws:kms:dsse`
+`sse_kms_key_id`  the id, ARN or alias of the key for the latter two; default: the store's choice
 
 Credentials are never part of an address, because addresses are printed, and shown by `ps`.
 """
@@ -29,7 +32,13 @@ from cw_snapshot.storage.errors import UnsupportedUrlError
 CHECKSUMS = ("auto", "crc64nvme", "crc32", "off")
 CLIENTS = ("auto", "boto3", "obstore")
 PATIENCE = timedelta(minutes=5)
-_OPTIONS = ("endpoint", "region", "path_style", "ca", "checksum", "client", "patience")
+_KMS_ENCRYPTIONS = ("aws:kms", "aws:kms:dsse")
+_ENCRYPTIONS = ("AES256", *_KMS_ENCRYPTIONS)
+_OPTIONS = (
+    "endpoint", "region", "path_style", "ca", "checksum", "client", "patience", "sse", "sse_kms_key_id",
+)  # fmt: skip
+_KMS_KEY = re.compile(r"[!-~]{1,2048}")
+"""It becomes a header, so it has no spaces or control characters."""
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,62}", re.ASCII)
 """The bucket names that AWS allows now or allowed before 2018
 (https://docs.aws.amazon.com/AmazonS3/latest/userguide/bucketnamingrules.html).
@@ -51,6 +60,8 @@ class S3Address:
     ca: Path | None = None
     checksum: str = "auto"
     patience: timedelta = PATIENCE
+    sse: str | None = None
+    sse_kms_key_id: str | None = None
 
     @property
     def location(self) -> str:
@@ -97,6 +108,8 @@ def _parse(url: str) -> S3Address:
         ca=given_path(given["ca"]) if "ca" in given else None,
         checksum=_choice(given, "checksum", CHECKSUMS),
         patience=_seconds(given["patience"]) if "patience" in given else PATIENCE,
+        sse=_choice(given, "sse", _ENCRYPTIONS) if "sse" in given else None,
+        sse_kms_key_id=_kms_key(given),
     )
 
 
@@ -124,6 +137,17 @@ def _endpoint(value: str) -> str:
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
         raise ValueError("endpoint is http://HOST:PORT or https://HOST:PORT, without keys")
     return value.rstrip("/")
+
+
+def _kms_key(given: dict[str, str]) -> str | None:
+    key = given.get("sse_kms_key_id")
+    if key is None:
+        return None
+    if given.get("sse") not in _KMS_ENCRYPTIONS:
+        raise ValueError("sse_kms_key_id needs sse=aws:kms")
+    if not _KMS_KEY.fullmatch(key):
+        raise ValueError("sse_kms_key_id is a key's id, ARN or alias, without spaces")
+    return key
 
 
 def _seconds(value: str) -> timedelta:

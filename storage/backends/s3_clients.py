@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import suppress
 from datetime import timedelta
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import urlsplit
 
 import boto3
+import botocore.session
 from botocore.awsrequest import (
     AWSHTTPConnection,
     AWSHTTPConnectionPool,
@@ -16,6 +18,7 @@ from botocore.awsrequest import (
     AWSHTTPSConnectionPool,
 )
 from botocore.config import Config
+from botocore.exceptions import CredentialRetrievalError
 
 from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.backends.s3_direct import DirectClient
@@ -38,16 +41,27 @@ _AWS = (".amazonaws.com", ".amazonaws.com.cn")
 class S3Clients:
     """Creates boto3 clients that share one endpoint and one set of credentials, and never retry. Not
     thread-safe.
+
+    :raises CredentialRetrievalError: the source of the credentials gave none. Another try may succeed.
     """
 
     def __init__(self, address: S3Address) -> None:
         self._address = address
-        self._session = boto3.session.Session()
-        self._path_style = address.path_style is not False
+        core = botocore.session.get_session()
+        # In the session, so that a role is assumed in the bucket's region too.
+        core.set_config_variable("region", address.region or core.get_config_variable("region") or _REGION)
+        self._session = boto3.session.Session(botocore_session=core)
+        _find_credentials(core)
+        path_style = address.path_style
+        if path_style is None:
+            path_style = _path_style_of_profile(core)
+        self.virtual_by_profile = address.path_style is None and path_style is False
+        """Whether it is the profile that puts the bucket into the host name."""
+        self._path_style = path_style is not False
         self.general = self._client(CONNECT_TIMEOUT)
         """The client for all requests except uploads."""
         self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
-        if address.path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
+        if path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
         self.reader = DirectClient(self.general)
@@ -66,7 +80,6 @@ class S3Clients:
         client = self._session.client(
             "s3",
             endpoint_url=address.endpoint,
-            region_name=address.region or self._session.region_name or _REGION,
             verify=str(address.ca) if address.ca else None,
             config=Config(
                 connect_timeout=connect.total_seconds(),
@@ -85,6 +98,26 @@ class S3Clients:
             pools = client._endpoint.http_session._pool_classes_by_scheme  # type: ignore[attr-defined]
             pools.update(http=_PlainPool, https=_TlsPool)  # this client's own: the process may have others
         return client
+
+
+def _find_credentials(session: botocore.session.Session) -> None:
+    """Have the session look for credentials, which it then keeps for all its clients.
+
+    botocore asks an instance's metadata service once, for a second, and takes a failure to mean that there
+    is no role. A client that was created then would have no credentials for ever.
+
+    :raises CredentialRetrievalError: there are none, but a source that may have failed was asked.
+    """
+    asks_instance = os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() != "true"
+    if session.get_credentials() is None and asks_instance:
+        why = "no keys are configured, and the instance's metadata service gave none"
+        raise CredentialRetrievalError(provider="iam-role", error_msg=why)
+
+
+def _path_style_of_profile(session: botocore.session.Session) -> bool | None:
+    """Return what the profile's `addressing_style` chooses; None if it has none, or `auto`."""
+    options = session.get_config_variable("s3") or {}
+    return {"path": True, "virtual": False}.get(options.get("addressing_style", "auto"))
 
 
 def _skip_headers(_: object, answer: BinaryIO) -> None:

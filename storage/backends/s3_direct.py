@@ -28,6 +28,8 @@ _HEADERS = {
     "ChecksumAlgorithm": "x-amz-sdk-checksum-algorithm",
     "ChecksumCRC32": "x-amz-checksum-crc32",
     "ChecksumCRC64NVME": "x-amz-checksum-crc64nvme",
+    "ServerSideEncryption": "x-amz-server-side-encryption",
+    "SSEKMSKeyId": "x-amz-server-side-encryption-aws-kms-key-id",
 }
 """The header that each argument of boto3's calls becomes."""
 _DATE, _PAYLOAD, _TOKEN = "x-amz-date", "x-amz-content-sha256", "x-amz-security-token"

@@ -1,7 +1,7 @@
 """Translating boto3's errors into storage errors. Pure.
 
-Every error becomes one the user can act on. Those that may go away by themselves become
-`StoreUnreachableError`, and only these are worth another try.
+Every error becomes one the user can act on. `is_transient` says which may go away by themselves, and only
+these are worth another try.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from botocore import exceptions as boto
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
+from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.errors import (
     BucketNotFoundError,
     StoreCertificateError,
@@ -50,12 +51,28 @@ _FULL = frozenset(
     }
 )  # fmt: skip
 _REDIRECTS = frozenset({"PermanentRedirect", "IllegalLocationConstraintException", "301", "302", "308"})
+_NO_PATH_STYLE = frozenset(
+    {
+        "PathStyleRequestNotAllowed",  # CoreWeave
+        "SecondLevelDomainForbidden",  # Alibaba OSS
+        "PathStyleDomainForbidden",  # Tencent COS
+        "VirtualHostDomainRequired",  # Huawei OBS
+        "InvalidPathAccess",  # Volcengine TOS
+    }
+)
+_UNUSABLE_KMS_KEY = frozenset(
+    {
+        "KMS.NotFoundException", "KMS.DisabledException", "KMS.InvalidKeyUsageException",
+        "KMS.KMSInvalidStateException",
+    }
+)  # fmt: skip
 _RETRYABLE = frozenset(
     {
         "SlowDown", "RequestTimeout", "RequestTimeoutException", "ThrottlingException", "Throttling",
         "TooManyRequests", "RequestLimitExceeded", "BandwidthLimitExceeded", "PriorRequestNotComplete",
         "OperationAborted", "ConditionalRequestConflict", "IncompleteBody", "BadDigest", "InvalidDigest",
         "XAmzContentSHA256Mismatch", "408", "409", "429",
+        "KMS.ThrottlingException", "IDPCommunicationError",  # of the services behind encryption and roles
     }
 )  # fmt: skip
 """The S3 error codes after which a request is retried, as it is after every HTTP status from 500 on. They
@@ -64,10 +81,12 @@ include a wrong upload checksum, which damage in transit can cause
 """
 _BROKEN_TLS = re.compile("EOF|BAD_RECORD_MAC|BAD_LENGTH")
 """How OpenSSL reports a connection that broke, which is no fault of the certificate."""
+_FAILED_FETCH = (boto.CredentialRetrievalError, boto.MetadataRetrievalError)
+"""A service or program that hands out credentials has failed, as it may when many processes ask at once."""
 _NO_KEYS = (
+    *_FAILED_FETCH,
     boto.NoCredentialsError,
     boto.PartialCredentialsError,
-    boto.CredentialRetrievalError,
     boto.ProfileNotFound,
     boto.UnauthorizedSSOTokenError,
     boto.TokenRetrievalError,
@@ -92,6 +111,56 @@ class BucketElsewhereError(StoreError):
     """
 
     code = "bucket-elsewhere"
+
+
+class PathStyleRefusedError(StoreError):
+    """The store {store} wants the bucket in the host name, and not in the path: {what}.
+
+    Fix: give `path_style=false` in the address, or `addressing_style = virtual` in the AWS profile. The
+    endpoint must then be a name, and the bucket's name must be valid in DNS.
+    """
+
+    code = "store-path-style"
+
+
+class KmsKeyError(StoreError):
+    """The store {store} can't use the key for its server-side encryption: {what}.
+
+    Fix: enable that key, or give the ARN of another in the bucket's region as `sse_kms_key_id=` in the
+    address. Objects can be read only with the key that they were stored with.
+    """
+
+    code = "store-kms-key"
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether a translated error may go away by itself."""
+    return isinstance(error, StoreUnreachableError) or isinstance(error.__cause__, _FAILED_FETCH)
+
+
+def fix_for_refused_upload(error: StoreError, address: S3Address) -> str:
+    """Return the fix for an error with which the store has refused every kind of trial upload.
+
+    A bucket policy that demands a header gives the same code as a missing right, so both are named.
+    """
+    if isinstance(error, StoreDeniedError):
+        if address.sse is None:
+            return (
+                f"{error.fix} If the bucket's policy demands server-side encryption, give `sse=AES256` in "
+                "the address, or `sse=aws:kms&sse_kms_key_id=ARN`."
+            )
+        return (
+            f"{error.fix} `sse=` and `sse_kms_key_id=` in the address must be what the bucket's policy "
+            "demands, and a KMS key needs kms:GenerateDataKey and kms:Decrypt."
+        )
+    if type(error) is not StoreError:
+        return error.fix
+    fixes = []
+    if address.checksum != "auto":
+        fixes.append(f"remove `checksum={address.checksum}` from the address: the store may need another")
+    if address.sse:
+        fixes.append(f"remove `sse={address.sse}` from the address: the store may not offer that encryption")
+    return "; or ".join(fixes) + "." if fixes else error.fix
 
 
 def code_of(error: BaseException | None) -> str:
@@ -128,6 +197,8 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         StoreFullError: _FULL,
         StoreDeniedError: _DENIED,
         BucketElsewhereError: _REDIRECTS,
+        PathStyleRefusedError: _NO_PATH_STYLE,
+        KmsKeyError: _UNUSABLE_KMS_KEY,
         StoreUnreachableError: _RETRYABLE,
     }
     for sign in (code, str(status)):  # servers invent codes; then the status decides

@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.pages import Bytes
 
 
@@ -73,6 +74,12 @@ def checksum_arguments(kind: str, data: Bytes) -> dict[str, str]:
         return {"ContentMD5": b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()}
     digest = zlib.crc32(data).to_bytes(4) if kind == "crc32" else _crc64nvme(data).to_bytes(8)
     return {"ChecksumAlgorithm": kind.upper(), f"Checksum{kind.upper()}": b64encode(digest).decode()}
+
+
+def encryption_arguments(address: S3Address) -> dict[str, str]:
+    """Return the arguments of `put_object` that ask for the address's server-side encryption."""
+    arguments = {"ServerSideEncryption": address.sse, "SSEKMSKeyId": address.sse_kms_key_id}
+    return {name: value for name, value in arguments.items() if value}
 
 
 def _crc64nvme(data: Bytes) -> int:

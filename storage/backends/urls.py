@@ -27,9 +27,11 @@ def _has_other_files(folder: Path) -> bool:
     return any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
 
 
-def open_backend(url: str | Path, *, create: bool = False) -> Backend:
+def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool = False) -> Backend:
     """Return the backend for `url`, a path or `s3://…`. With `create`, make the directory if it is missing.
 
+    :param known_to_work: the process that started this one has opened the store. So a failure to reach S3,
+        or to fetch credentials, is taken for an outage and not for a mistake, and is retried for longer.
     :raises UnsupportedUrlError: for any other kind of address.
     """
     text = str(url)
@@ -47,5 +49,5 @@ def open_backend(url: str | Path, *, create: bool = False) -> Backend:
     if scheme[1].lower() == "s3":
         from cw_snapshot.storage.backends.s3 import open_s3  # boto3 takes long to import
 
-        return open_s3(text)
+        return open_s3(text, known_to_work=known_to_work)
     raise UnsupportedUrlError(url=text.partition("?")[0], what=f"{scheme[1]}:// is not known")

@@ -22,7 +22,12 @@ from botocore.exceptions import SSLError
 
 from cw_snapshot.storage.backends import s3_clients
 from cw_snapshot.storage.backends.s3 import S3Backend, open_s3
-from cw_snapshot.storage.backends.s3_errors import BucketElsewhereError, translate_error
+from cw_snapshot.storage.backends.s3_errors import (
+    BucketElsewhereError,
+    KmsKeyError,
+    PathStyleRefusedError,
+    translate_error,
+)
 from cw_snapshot.storage.backends.s3_upload import ChecksumUnavailableError, checksum_arguments
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
@@ -58,6 +63,9 @@ ANSWERS = [
     (403, "AccessDenied", StoreDeniedError),
     (403, "UserSuspended", StoreDeniedError),
     (301, "PermanentRedirect", BucketElsewhereError),
+    (400, "PathStyleRequestNotAllowed", PathStyleRefusedError),
+    (403, "SecondLevelDomainForbidden", PathStyleRefusedError),
+    (400, "KMS.NotFoundException", KmsKeyError),
     (400, "InvalidRequest", StoreError),
     (501, "NotImplemented", StoreError),
     (429, "SomebodysOwnCode", StoreUnreachableError),
