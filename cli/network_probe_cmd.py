@@ -80,7 +80,7 @@ def probe_command(
 
     The verdict is a faulty link with its evidence, "unsure" with the candidates, or "clear" with the links
     seen and a bound on their loss. Probes take under 1 Mbit/s of a NIC with an MTU of 1500, so jobs can run
-    meanwhile.
+    meanwhile. Agents in Kubernetes pods see only the pods' network.
 
     With --always, `links JOB`, the status page, and a policy runner and its metrics use the verdict.
 
@@ -162,6 +162,8 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
         for name, why in list(verdict.silent.items())[:_SHOWN]
         if not any(one.evidence.startswith(f"{name} is") for one in verdict.doubts)
     ]
+    if verdict.not_probed:
+        lines.append(verdict.not_probed)
     if verdict.unknown:
         lines.append(
             f"unknown, since few flows or none cross them (are they up, and in the routes?): "
@@ -174,8 +176,8 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     lines += [f"faulty link {fault.link.with_port}: {fault.evidence}" for fault in verdict.faults]
     if verdict.state == "clear":
         lines.append(
-            f"the network is clear: {verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in "
-            f"{verdict.seconds:.0f} s, {verdict.least_probes:,} probes or more each; "
+            f"{verdict.subject} is clear: {verdict.seen} of {verdict.seen + verdict.unknown_count} links "
+            f"seen in {verdict.seconds:.0f} s, {verdict.least_probes:,} probes or more each; "
             f"loss under {100 * verdict.loss_bound:.2g} %"
         )
     return [printable(truncate(line, 400)) for line in lines]

@@ -113,6 +113,7 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[s
     words += ["--authority", certificates / "ca.pem", "--certificate", certificates / f"{node.name}.pem"]
     words += ["--key", certificates / f"{node.name}.key", "--state-dir", own]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("CW_SNAPSHOT_")}
+    environment.pop("KUBERNETES_SERVICE_HOST", None)  # a lab's nodes are no pods, even if it runs in one
     kept = {k: v for k, v in os.environ.items() if k in _INHERITED_SETTINGS}
     # Keep our locks held until it has entered its namespace: before that it can't be found there.
     locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)

@@ -29,7 +29,13 @@ _STATES = {
 }
 """The legend, in the order of drawing: what matters most is on top."""
 _MARKED = ("faulty", "candidate")
-_TONES = {"faulty link": ".risk", "unsure": ".watch", "  candidates": ".watch", "the network": ".safe"}
+_TONES = {
+    "faulty link": ".risk",
+    "unsure": ".watch",
+    "  candidates": ".watch",
+    "the network": ".safe",
+    "the pods' network": ".safe",
+}
 """By how a line of the verdict begins. Other lines say what was not seen, and come last."""
 
 _Point = tuple[float, float]

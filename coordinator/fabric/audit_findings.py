@@ -111,7 +111,9 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
             "check its cable and both ports" if fault.symptom == "loss" else "find the traffic that fills it"
         )
         yield Finding("faulty-link", Severity.REFUSAL, what, fault.evidence, fix)
-    yield from _doubts_or_clear(verdict, "the network is clear")
+    yield from _doubts_or_clear(verdict, f"{verdict.subject} is clear")
+    if verdict.not_probed:
+        yield Finding("pod-network", Severity.OK, verdict.not_probed)
     if verdict.unknown and whole_cluster:
         what = "some links have had too few probes"
         fix = "check that they are up and in the routes, and that their nodes and NICs take part"

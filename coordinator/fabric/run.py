@@ -19,7 +19,7 @@ from ipaddress import ip_address
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_at_once
-from cw_snapshot.coordinator.cluster_file import ClusterFile
+from cw_snapshot.coordinator.cluster_file import ClusterFile, KubernetesConfig
 from cw_snapshot.coordinator.cluster_store.opening import open_store
 from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
 from cw_snapshot.coordinator.diagnostics.link_test import missing_nics
@@ -163,7 +163,10 @@ class ProbeRun:
             OneWayDelay(names[a], names[b], round(ns / 1e3, 1), round(error / 1e3, 1))
             for a, b, ns, error in rows
         ]
-        return replace(found, delays=delays)
+        # Older agents do not say. The shipped manifests give them this store, and no `hostNetwork`.
+        assumed = isinstance(self.file.store, KubernetesConfig)
+        pod_network = any(answer.get("pod_network", assumed) for answer in answers.values())
+        return replace(found, delays=delays, pod_network=pod_network)
 
     def stop(self) -> dict[str, CwError]:
         """End the run, and return the errors of the nodes that could not be told."""

@@ -120,6 +120,20 @@ class NetworkVerdict:
     delays: list[OneWayDelay] = field(default_factory=list)
     nodes: frozenset[str] = frozenset()
     """Those whose probes were read."""
+    pod_network: bool = False
+    """Whether agents have probed from inside Kubernetes pods, which lack their nodes' NICs."""
+
+    @property
+    def subject(self) -> str:
+        """The name of what was judged."""
+        return "the pods' network" if self.pod_network else "the network"
+
+    @property
+    def not_probed(self) -> str:
+        """A sentence on the networks that the agents can't reach, or ""."""
+        if not self.pod_network:
+            return ""
+        return "not probed: NICs that the agents' pods lack, such as the nodes' RoCE or InfiniBand NICs"
 
     @property
     def state(self) -> Literal["faulty", "unsure", "clear"]:
@@ -154,6 +168,7 @@ class NetworkVerdict:
             "unknown": list(map(asdict, self.unknown)),
             "untraced": dict(self.untraced),
             "silent": dict(self.silent),
+            "pod_network": self.pod_network,
             "delays": list(map(asdict, self.delays)),
         }
 

@@ -7,9 +7,11 @@ again with the agent and whenever its prober has ended.
 from __future__ import annotations
 
 import logging
+import os
 import socket
 import threading
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
@@ -117,7 +119,22 @@ def _read(_node: str, _settings: Settings, question: ProbeReadQuestion) -> Probe
         run = _find(question)
     if (probing := run.probing) is None:
         raise NotProbingError(why=run.problem)
-    return probing.read(question)
+    answer = probing.read(question)
+    answer["pod_network"] = in_pod_network()
+    return answer
+
+
+def in_pod_network(node_network: Path = Path("/proc/1/ns/net")) -> bool:
+    """Return whether this process is in a Kubernetes pod without `hostNetwork`.
+
+    :param node_network: the node's network namespace. An agent's pod has `hostPID`, so pid 1 is the node's.
+    """
+    if "KUBERNETES_SERVICE_HOST" not in os.environ:
+        return False
+    try:
+        return not node_network.samefile("/proc/self/ns/net")
+    except OSError:  # nothing shows that we have the node's NICs
+        return True
 
 
 def _stop(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAnswer:

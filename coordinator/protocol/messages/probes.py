@@ -4,7 +4,7 @@ explains topics.
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import NicJson, NoAnswer, Topic
 
@@ -114,6 +114,8 @@ class ProbeReadAnswer(TypedDict):
     """The lower envelope of delays from a NIC to one of ours: their numbers, a time by our clock, the delay
     then, both in nanoseconds, and its slope.
     """
+    pod_network: NotRequired[bool]
+    """Whether the agent has a pod's NICs, and not its node's. Older agents do not say."""
 
 
 ABSENT = -2
