@@ -53,7 +53,13 @@ def printed(*command: str | Path) -> str:
         # Python imports from the current folder, and root's may be anybody's.
         environment = {**os.environ, "PYTHONSAFEPATH": "1"}
         done = subprocess.run(
-            command, env=environment, capture_output=True, text=True, check=False, timeout=_QUERY_SECONDS
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            timeout=_QUERY_SECONDS,
         )
         return done.stdout.strip()
     return ""

@@ -54,11 +54,12 @@ def run(python: str, device: str, evidence: Path, facts: Facts) -> None:
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(trial.pid, signal.SIGKILL)
-        lines = printed.read_text().splitlines()
+        lines = printed.read_text(errors="replace").splitlines()
     # NCCL prints there too.
     outcome = {} if trial.returncode else json.loads([line for line in lines if line.startswith("{")][-1])
     if outcome.get("statuses") != [0, 0]:
-        raise StepFailedError(outcome.get("rollback") or f"the trial failed: {log.read_text()[-1000:]}")
+        logged = log.read_text(errors="replace")[-1000:]
+        raise StepFailedError(outcome.get("rollback") or f"the trial failed: {logged}")
     if outcome["losses"] != outcome["undisturbed"]:
         raise StepFailedError("the losses or weights differ from the undisturbed training's")
     facts["skipped_steps"] = list(map(len, outcome["skipped"]))

@@ -152,7 +152,7 @@ class DriverSteps:
         self._jobs.stop()
         with TemporaryDirectory(dir=self._jobs.evidence.parent) as folder:
             command = [self._options.python, "-B", str(PROGRAMS / "gpu_checkpoint.py"), folder]
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
         if done.returncode:
             raise StepFailedError(done.stderr[-2000:])
 
@@ -268,7 +268,9 @@ class DriverSteps:
 
     def _copies(self, facts: Facts) -> None:
         self._jobs.stop()
-        done = subprocess.run(self._job("--copies"), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            self._job("--copies"), capture_output=True, text=True, errors="replace", check=False
+        )
         if done.returncode:
             raise StepFailedError(done.stderr[-2000:])
         facts |= json.loads(done.stdout)

@@ -76,7 +76,9 @@ class Trainings:
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
         line = [*CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
-        done = subprocess.run(line, env=environment, cwd="/", capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            line, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
+        )
         if words[0] != "logs":
             with (self.evidence / "commands.log").open("a") as log:
                 print("#", *words, f"\n{done.stdout}{done.stderr}exit status {done.returncode}\n", file=log)
