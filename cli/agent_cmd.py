@@ -52,6 +52,8 @@ def agent_command(
     ended = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: ended.set())
+    from cw_snapshot.coordinator.node.jobs.watcher_start import start_missing_watchers
+
     server = None
     if node and listen and authority and certificate and key:
         from cw_snapshot.coordinator.node.agent import Agent
@@ -79,6 +81,7 @@ def agent_command(
 
             serve_standbys(standby_dir, context.settings, node)
         expire_in_background(context.settings)
+        start_missing_watchers(context.settings)
         click.echo("ready")
         ended.wait()
     finally:

@@ -111,6 +111,7 @@ def run_command(
             takes=takes,
             over=shared.over,
             seen_running=healer.sees_running,
+            seen_findings=healer.seen_findings,
             leads=lambda: election.leads,
         ),
         executor=work_for,

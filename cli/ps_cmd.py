@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict
+from typing import Any
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
@@ -30,20 +32,27 @@ def _processes(view: JobView) -> str:
 
 
 def _state(
-    context: CommandContext, jobs: ClusterJobStore, job: ClusterJob, unknown: set[str], listed: set[str]
+    context: CommandContext,
+    jobs: ClusterJobStore,
+    job: ClusterJob,
+    unknown: set[str],
+    listed: set[str],
+    findings: dict[str, list[Finding]],
 ) -> str:
     """Return a cluster job's state: `running` if all trees run, `partial` if some do, `unknown` if a node
     does not answer, and otherwise `ended` or `lost`.
 
     :param unknown: collects why nodes don't answer, so that each reason is printed once.
     :param listed: the ids of the jobs that are still listed as running.
+    :param findings: collects what the checks of each job's trees have found.
     """
-    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
+    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
         cluster = context.cluster()
         now, trees = current_tree_states(jobs, job, cluster)
+        findings[job.id] = findings_of(now, trees)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
         answers = trees.values()
@@ -102,14 +111,24 @@ def _same_step_states(
     return {job.id: readiness(job, context.cluster()) for job in asked}
 
 
+def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> None:
+    later = running_findings.to_json(running_findings.since_start(found, at_start))
+    for line in start_findings.warnings(job, [*at_start, *later]):
+        note(printable(line))
+
+
+def _findings_field(found: list[Finding]) -> dict[str, Any]:
+    return {"running_findings": running_findings.to_json(found)}
+
+
 @command("ps")
 @settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
 def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
-    The warnings from each running job's start follow the table, on stderr. So does one if the next dead
-    witness of a lease would end a job.
+    The warnings from each running job's start, and from the checks since then, follow the table, on stderr.
+    So does one if the next dead witness of a lease would end a job.
     """
     store = context.store()
     on_nodes = store.cluster
@@ -119,7 +138,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     else:
         views, known = store.all_running(note), on_nodes.active(note)
     unknown, listed = set[str](), on_nodes.listed()
-    states = {job.id: _state(context, on_nodes, job, unknown, listed) for job in known}
+    found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
+    found_on_nodes: dict[str, list[Finding]] = {}
+    states = {job.id: _state(context, on_nodes, job, unknown, listed, found_on_nodes) for job in known}
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
@@ -143,20 +164,21 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         ]
         rows += _cluster_rows(cluster_jobs, states)
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
-        running = [(v.record.id, v.record.start_findings) for v in views if v.runs]
-        running += [(j.id, j.start_findings) for j in cluster_jobs if states[j.id] not in ("ended", "lost")]
-        for job, kept in running:
-            for line in start_findings.warnings(job, kept):
-                note(printable(line))
+        for record in (view.record for view in views if view.runs):
+            _warn(record.id, record.start_findings, found_here[record.id])
+        for one in cluster_jobs:
+            if states[one.id] not in ("ended", "lost"):
+                _warn(one.id, one.start_findings, found_on_nodes.get(one.id, []))
         for job, state in same_step.items():
             note(printable(f"same-step recovery of job {job}: {state}"))
 
     context.answer(
         "ps",
         {
-            "jobs": [to_json(v) for v in views],
+            "jobs": [to_json(v) | _findings_field(found_here.get(v.record.id, [])) for v in views],
             "cluster_jobs": [
                 {**asdict(job), "state": states[job.id], "same_step": same_step.get(job.id)}
+                | _findings_field(found_on_nodes.get(job.id, []))
                 for job in cluster_jobs
             ],
         },

@@ -215,6 +215,25 @@ def _lock(fd: int) -> None:
     raise BlockingIOError
 
 
+def check_lock_path(lock: Path) -> Path:
+    """Return the file that a check of a running job keeps locked, given the path of that job's lock."""
+    return lock.with_name(f".{lock.name}.check")
+
+
+def _wait_for_check(lock: Path) -> None:
+    """Wait until a check of the job has given way, which it does as soon as it sees the job's lock held
+    (docs/internals/job-checks.md). A check that hangs does not keep the caller from going on.
+    """
+    for _ in range(_LOCK_TRIES):
+        try:
+            with flocked(check_lock_path(lock), fcntl.LOCK_SH | fcntl.LOCK_NB, os.O_RDWR):
+                return
+        except BlockingIOError:
+            time.sleep(_POLL_SECONDS)
+        except OSError:  # the job was never checked
+            return
+
+
 @contextmanager
 def job_lock(path: Path, job: str) -> Iterator[None]:
     """Hold a job's lock; fails immediately if it is already held."""
@@ -227,6 +246,7 @@ def job_lock(path: Path, job: str) -> Iterator[None]:
             raise BusyError(job=job, evidence=lock_holder(fd)) from error
         if not os.fstat(fd).st_nlink:  # `rm-job` had it, and the next command locks a new file
             raise BusyError(job=job)
+        _wait_for_check(path)
         yield
     finally:
         os.close(fd)

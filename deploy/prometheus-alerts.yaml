@@ -15,6 +15,13 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} would lose {{ $value | humanizeDuration }} of work"
           description: "`cw-snapshot policy explain FILE --job {{ $labels.job_id }}` shows why there is no newer snapshot."
+      - alert: JobCannotBeTaken
+        # Two checks have agreed already, so it need not last.
+        expr: cw_snapshot_cannot_take > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "a take of {{ $labels.job_id }} would be refused ({{ $labels.code }})"
+          description: "`cw-snapshot ps` and the job's log give the reason and a fix."
       - alert: SnapshotsFail
         expr: cw_snapshot_failures_in_a_row >= 3
         labels: {severity: warn}

@@ -301,8 +301,8 @@ def check_no_overlap(tree: Tree) -> None:
     """Raise :class:`TreeBusyError` if another take on this node is working on any of this tree's processes,
     and has not yet resumed them and given back their GPU memory.
 
-    Takes are compared by pid, so the job id and the state directory don't matter. Call it under
-    :func:`registration_lock`.
+    Takes are compared by pid, so the job id and the state directory don't matter. To register a take
+    afterwards, call it under :func:`registration_lock`.
     """
     related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree

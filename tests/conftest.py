@@ -27,6 +27,9 @@ _CHOSEN = pytest.StashKey[Variant]()
 # Tests stay away from this machine's syslog and agent.
 os.environ |= {"CW_SNAPSHOT_AUDIT_SOCKET": "", "CW_SNAPSHOT_SOCKET": "/nonexistent/agent.sock"}
 
+# Checks of running jobs cost CPU time, and would use up the faults that a test has planned for the driver.
+os.environ.setdefault("CWSNAP_FIRST_CHECK_S", "0")
+
 os.environ["FAKE_NCCL_SHM_TAG"] = real_nccl.SHM_TAG
 
 # Many images set this. With it `print` writes a line and its end apart, and ranks that share a log mix

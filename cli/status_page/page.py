@@ -257,9 +257,10 @@ def _timeline(events: Sequence[TimelineEvent], loss: float | None, now: float, w
 
 def _facts(job: JobOverview, now: float) -> Iterator[Html]:
     stats = job.stats
+    findings = [*job.findings, *job.running_findings]
     facts = {
         **{f"Last {task}": why for task, why in stats.failing.items()},
-        **{f"Finding {number}": str(finding) for number, finding in enumerate(job.findings, 1)},
+        **{f"Finding {number}": str(finding) for number, finding in enumerate(findings, 1)},
         "Command": job.command,
         "Labels": job.labels,
         "Same-step recovery": job.same_step,

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, wit
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
@@ -34,6 +35,7 @@ from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
 from cw_snapshot.snapshot.tuning import inherited
 
@@ -253,14 +255,28 @@ def note_if_ended(
         jobs.mark_inactive(job)
 
 
-def may_run(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
+def findings_of(job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError]) -> list[Finding]:
+    """Return what the checks of a job's running trees have found, as far as their nodes have answered."""
+    answers = {tree: facts.findings for tree, facts in trees.items() if not isinstance(facts, CwError)}
+    return running_findings.of_nodes(job.nodes, answers)
+
+
+def may_run(
+    jobs: ClusterJobStore,
+    job: ClusterJob,
+    cluster: Cluster,
+    tell: Callable[[str], None],
+    found: Callable[[list[Finding]], None] = lambda _: None,
+) -> bool:
     """Return whether a job may still be running on all its nodes: False only if a node says that its tree of
     the job does not run.
 
     :param tell: receives the error of each node that does not answer.
+    :param found: receives the findings that came with the answers.
     """
     try:
         job, trees = current_tree_states(jobs, job, cluster)
+        found(findings_of(job, trees))
         note_if_ended(jobs, job, trees, cluster)
     except CwError as error:
         tell(f"job {job.id}: {error.message}")

@@ -10,7 +10,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import readiness
-from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently, findings_of
 from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
 from cw_snapshot.coordinator.inspect.outages import JobSurvey, NodeCondition, NodeOverview
 from cw_snapshot.coordinator.inspect.remote_status import JOBS_AT_ONCE, describe_error
@@ -85,6 +85,7 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     trees = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
     found = JobSurvey(job.id, _state(list(trees.values())) if len(trees) == len(job.nodes) else "unknown")
     found.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
+    found.running_findings = findings_of(job, trees)
     found.lost_trees = [asked[tree] for tree, facts in trees.items() if facts.state == JobFacts.LOST]
     found.finished = bool(trees) and all(
         t.state == JobFacts.ENDED and not (t.exit_code or t.signal) for t in trees.values()

@@ -12,6 +12,7 @@ from enum import Enum
 
 from cw_snapshot.coordinator.inspect.risk import JobOverview, saved_at
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING
+from cw_snapshot.snapshot.findings import Finding
 
 
 class NodeCondition(Enum):
@@ -65,6 +66,7 @@ class JobSurvey:
     last_renewal: float | None = None
     errors: list[str] = field(default_factory=list)
     same_step: str = ""
+    running_findings: list[Finding] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,7 @@ from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records import operation_records as records
-from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords, unimported_warning
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
 from cw_snapshot.coordinator.records.leader import current_leader
@@ -275,6 +275,9 @@ class _OverviewReader:
             view = store.find(job.id)
             record, failed = view.record, view.exit_code and not view.signal
             job.state = "running" if view.runs else "failed" if failed else view.state.value
+            if view.runs:
+                found = running_findings.of_tree(view.record)
+                job.running_findings = running_findings.since_start(found, record.start_findings)
             with suppress(OSError):
                 job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
         job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
@@ -343,6 +346,8 @@ class _OverviewReader:
                 job.state, job.lost_trees, job.last_renewal = one.state, one.lost_trees, one.last_renewal
                 job.should_run = (job.should_run or bool(job.outage)) and not one.finished
                 job.same_step = one.same_step
+                at_start = running_findings.to_json(job.findings)
+                job.running_findings = running_findings.since_start(one.running_findings, at_start)
                 self._unread += one.errors
         if why:
             self._unread.insert(0, f"nodes: {why}")
@@ -387,7 +392,7 @@ class _OverviewReader:
             texts.update((job.command, job.labels, job.same_step), job.stats.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(obstacle.message for obstacle in job.obstacles)
-            texts.update(finding.evidence for finding in job.findings)
+            texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
@@ -397,6 +402,9 @@ class _OverviewReader:
                 clean[job.same_step],
             )
             job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
+            job.running_findings = [
+                replace(one, evidence=clean[one.evidence]) for one in job.running_findings
+            ]
             job.obstacles = [replace(one, message=clean[one.message]) for one in job.obstacles]
             job.stats.failing = {
                 # A hook's command line and output may hold anything.

@@ -77,6 +77,8 @@ class JobOverview:
     """For a running job with --same-step: "ready", or why not."""
     findings: list[Finding] = field(default_factory=list)
     """The preflight findings from the job's start."""
+    running_findings: list[Finding] = field(default_factory=list)
+    """What the checks of the running job have found besides."""
     last_seen: float = 0.0
     stats: JobStats = field(default_factory=JobStats)
     snapshots: list[TimelineEvent] | None = None
@@ -135,6 +137,11 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
         risks.append("can't tell whether it runs")
     for finding in job.findings:
         (risks if refusals([finding]) else doubts).append(f"found at its start: {finding.what}")
+    for finding in job.running_findings:
+        if refusals([finding]):
+            risks.append(f"it can't be taken: {finding.what}")
+        else:
+            doubts.append(finding.what)
     if job.snapshots is None:
         risks.append("its snapshots could not be read")
     elif job.started is not None:

@@ -59,9 +59,12 @@ class LocalJobHandle(JobHandle):
         self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
     ) -> JobReport:
         from cw_snapshot.coordinator.node.jobs.start import caller_environment, start_job
+        from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 
-        with audit.action(self.environment.settings, "run", job=self.id):
-            record = start_job(self.environment.store, request, caller_environment())
+        store, settings, variables = self.environment.store, self.environment.settings, caller_environment()
+        with audit.action(settings, "run", job=self.id):
+            record = start_job(store, request, variables)
+        start_watcher(store, record, settings, variables, gpu=request.gpu)
         document = {
             "job": record.id,
             "incarnation": record.incarnation,

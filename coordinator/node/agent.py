@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
 from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_witness import witness_of
 from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
@@ -41,6 +42,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobState,
@@ -59,6 +61,7 @@ from cw_snapshot.coordinator.shares.calls import CallLimiter
 from cw_snapshot.coordinator.shares.running_jobs import check_job_limit
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses
@@ -251,12 +254,14 @@ class Agent:
         self.forget_old_addresses()
         place = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
-        start_tree(store, wanted, request.environment, place)
+        record = start_tree(store, wanted, request.environment, place)
         try:  # a newer command may just have been told that no tree runs here
             self._refuse_if_fenced(request.job, request.epoch, raising=False)
         except OldEpochError:
             stop(store, request.job, timedelta())
             raise
+        gpu = WANTS_LIBRARIES in request.environment
+        start_watcher(store, record, self._settings, request.environment, gpu=gpu)
         return _job_facts(store.find(request.job))
 
     def job(self, request: wire.JobQuery) -> wire.JobFacts:
@@ -461,6 +466,7 @@ def _job_facts(view: JobView) -> wire.JobFacts:
         exit_code=view.exit_code or 0,
         signal=view.signal,
         log=view.record.log,
+        findings=running_findings.to_wire(view.record) if view.runs else "",
     )
 
 

@@ -124,6 +124,11 @@ def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, floa
         labels=(*_JOB, "phase"),
     )
     deleted = CounterMetricFamily("cw_snapshot_deleted", "Snapshots that retention deleted.", labels=_JOB)
+    refused = GaugeMetricFamily(
+        "cw_snapshot_cannot_take",
+        "1 for each finding that would refuse a take of the job.",
+        labels=(*_JOB, "code"),
+    )
     for job, job_state in job_states.items():
         stats, labels = job_state.stats, (job, job_state.stats.policy)
         for name, value in _values(job_state, stats).items():
@@ -137,8 +142,10 @@ def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, floa
             failures.add_metric((*labels, code), count)
         for phase, seconds in stats.phases.items():
             phases.add_metric((*labels, phase), seconds)
+        for code in job_state.refusals:
+            refused.add_metric((*labels, code), 1)
     yield from gauges.values()
-    yield from (takes, failures, deleted, phases)
+    yield from (takes, failures, deleted, phases, refused)
 
 
 def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSupervisor]) -> Metric:

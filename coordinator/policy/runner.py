@@ -373,6 +373,7 @@ class PolicyRunner:
         job_state = self._job_states[job.id] = self._job_states[job.id].for_owner(job.owner)
         stats, healer = job_state.stats, self.deps.healer
         stats.policy = rules.policy
+        job_state.refusals = job.refusals
         if not job.from_caches:
             stats.begun_at = round(now.wall_at(job.begun))
         take = ScheduledJob(

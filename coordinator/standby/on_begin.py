@@ -21,6 +21,7 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hook
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.executor import NoProgress
@@ -400,27 +401,27 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, ho
             raise UsageError(what="the standby did not fork its command")
         root = int(forked[1])
         host_pid(peer.pid, root)  # it must be its own child
-        store.save(
-            new_record(
-                job,
-                unused if caller.alone else incarnation,
-                LaunchedTree(peer.pid, peer.starttime, root),
-                root=root,
-                command=caller.request.command,
-                folder="",
-                log=container_log(own),
-                status=own / "status.json",
-                labels=with_same_step(target.labels, on=hook),
-                ends=target.ends,
-                owner=target.owner,
-                standby=caller.key,
-                start_findings=caller.findings,
-            )
+        record = new_record(
+            job,
+            unused if caller.alone else incarnation,
+            LaunchedTree(peer.pid, peer.starttime, root),
+            root=root,
+            command=caller.request.command,
+            folder="",
+            log=container_log(own),
+            status=own / "status.json",
+            labels=with_same_step(target.labels, on=hook),
+            ends=target.ends,
+            owner=target.owner,
+            standby=caller.key,
+            start_findings=caller.findings,
         )
+        store.save(record)
     caller.warn(caller.findings)
     caller.log(f"{job} starts from the beginning: {why}")
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now, and our holds must be released
     send(caller.connection, "go")
+    start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
 
 
 def _variables(caller: StandbyClient, *, early: bool, hook: bool) -> dict[str, str]:

@@ -44,7 +44,6 @@ from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.timing import PauseTimes, gpu_copy_limit
-from cw_snapshot.snapshot.work_folder import registration_lock
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
@@ -106,8 +105,7 @@ class GpuTreeTake(TreeTake):
     """
 
     def preflight(self, job: TreeSize) -> list[Finding]:
-        with registration_lock():
-            check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
+        check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
         found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
         if any(finding.code == FROZEN_CODE for finding in found):
             return found  # the helper that finds the job's GPUs would freeze too

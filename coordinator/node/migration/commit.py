@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.migration import gpu_resume
 from cw_snapshot.coordinator.node.migration.gpu_resume import GpuRecord
 from cw_snapshot.coordinator.protocol import deadlines
@@ -195,6 +196,9 @@ class PreparedState:
         if job := self.record.container.get("job"):
             self._keep_record(ClusterJob(**job))
         self._path.unlink(missing_ok=True)
+        if self._role is MigrationRole.DESTINATION:
+            with suppress(CwError):
+                start_watcher(self._store, self._store.running(self.record.job), gpu=bool(self.record.gpu))
 
     def _keep_record(self, job: ClusterJob) -> None:
         """Keep the record of a job in containers on the node of its tree 0, whose standby needs it."""

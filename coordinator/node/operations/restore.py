@@ -12,6 +12,7 @@ from typing import Any
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
@@ -355,6 +356,7 @@ class RestoreParticipant(Participant):
         self.stopped_since = None
         if not (self._record.get("log") or node.uses_log or self._request.into):
             node.notes.append("the job's output goes where it went before, not to its log")
+        start_watcher(self._store, record, self._settings, gpu="gpu" in self._restoring[1].metadata)
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:

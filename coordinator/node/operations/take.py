@@ -131,11 +131,15 @@ class TakeParticipant(Participant):
 
     # -- before the pause ---------------------------------------------------------------
 
-    def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
-        """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
-        stopped.
+    def check(self) -> list[Finding]:
+        """Return the findings of preflight alone. Unlike :meth:`plan`, this predicts nothing, and so measures
+        nothing of this machine and reads none of the job's files.
         """
-        begun, request, report = time.monotonic(), self._request, self.report
+        return self._run_preflight(gpu_seconds_per_byte=0.0)[2]
+
+    def _run_preflight(self, gpu_seconds_per_byte: float) -> tuple[TreeTake, TreeSize, list[Finding]]:
+        """Return the take of the running tree, which has not begun; the tree's size; and the findings."""
+        request = self._request
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
         facts = tree_size.read(tree, self._settings.library_copies)
@@ -143,7 +147,7 @@ class TakeParticipant(Participant):
             DeadlineInputs(facts.processes, facts.private_bytes, facts.connections),
             self._settings.pause_limit,
             stop=request.stop,
-            gpu_seconds_per_byte=predictor.rates.gpu_seconds_per_byte,
+            gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
         node = self._kind(
             tree,
@@ -157,9 +161,19 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
-        findings = self._filter_findings(node.preflight(facts)) + self._same_step_findings(tree)
+        findings = self._filter_findings(node.preflight(facts))
         if self._settings.trusts(node.container):
             findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
+        return node, facts, findings
+
+    def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
+        """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
+        stopped.
+        """
+        begun, request, report = time.monotonic(), self._request, self.report
+        node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
+        tree = node.tree
+        findings += self._same_step_findings(tree)
         findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]
         spent = 0.0 if request.plan_only else begun - self._context.begun
         facts = replace(

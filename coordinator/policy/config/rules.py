@@ -82,6 +82,8 @@ class RunningJob:
     """Since its last take, a job with --same-step has made a step that a recovery could not skip."""
     no_replay: str = ""
     """Why a job with --same-step could skip no step, once it has begun to train."""
+    refusals: tuple[str, ...] = ()
+    """The codes of the findings, from the job's start or from its checks, that would refuse a take."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import NoStateDirError, StateDamagedError
+from cw_snapshot.snapshot.findings import Finding
 
 _POLL_INTERVAL = timedelta(seconds=0.5)
 _LIST_INTERVAL = timedelta(seconds=2)
@@ -79,6 +80,11 @@ class Healer:
         """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
         supervisor = self._shared.supervisors.get(job.id)
         return supervisor is not None and supervisor.checker.is_watched(job)
+
+    def seen_findings(self, job: ClusterJob) -> list[Finding]:
+        """Return what the checks have found of a job that :meth:`sees_running`. Thread-safe."""
+        supervisor = self._shared.supervisors.get(job.id)
+        return supervisor.checker.findings(job) if supervisor else []
 
     def defers_takes(self, job: str) -> bool:
         return job in self._shared.supervisors and self._shared.supervisors[job].defers_takes

@@ -15,6 +15,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
+from cw_snapshot.coordinator.cluster.jobs import findings_of
 from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
@@ -44,6 +45,7 @@ from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
 
 _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
 """The timeout for asking an agent, on an open connection, whether its tree still runs. After a timeout, all
@@ -179,6 +181,10 @@ class HealthChecker:
         if watch is None or watch.changed or not (watch.complete and watch.covers(job)):
             return False
         return watch.all_running
+
+    def findings(self, job: ClusterJob) -> list[Finding]:
+        """Return what the checks of a watched job have found. Asks no node: the agents report changes."""
+        return findings_of(job, {t: one for t, one in self._states.copy().items() if t < len(job.nodes)})
 
     def _is_still_whole(self, job: ClusterJob) -> bool:
         if self._trees is None or self._trees.changed or not self._trees.covers(job):

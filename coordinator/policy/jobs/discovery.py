@@ -15,12 +15,14 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sa
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_store
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 _RECORD_AGE = 15.0
@@ -60,6 +62,7 @@ def running_jobs(
     over: EndedJobs | None = None,
     seen_running: Callable[[ClusterJob], bool] = lambda _: False,
     leads: Callable[[], bool] = lambda: True,
+    seen_findings: Callable[[ClusterJob], list[Finding]] = lambda _: [],
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from this machine.
 
@@ -70,6 +73,7 @@ def running_jobs(
     :param pods: remembers the Kubernetes API server's answers between calls.
     :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
     :param seen_running: tells whether a job is known to run, so that its nodes need not be asked.
+    :param seen_findings: returns what the checks of such a job have found.
     """
     found = list(_local_jobs(JobStore(settings.state_dir), log))
     jobs, own = ClusterJobStore.of(settings), {job.id for job in found}
@@ -79,7 +83,7 @@ def running_jobs(
         log(f"jobs on several nodes can't be listed: {error}")
         served = []
     known = [job for job in served if (over or {}).get(job.id) != job]
-    found += _cluster_jobs(settings, jobs, known, now, log, takes, seen_running)
+    found += _cluster_jobs(settings, jobs, known, now, log, takes, seen_running, seen_findings)
     found = (pods or PodTracker()).annotate(found, log)
     return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
 
@@ -121,7 +125,9 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
                 begun = record.init_starttime / _TICKS  # since boot, see proc(5)
                 job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
                 job = replace(job, namespace=namespace_of(record.owner), owner=owner_of(record))
-                yield sanitize_job(replace(job, in_container=bool(record.standby)))
+                found = running_findings.of_tree(record)
+                codes = running_findings.refusal_codes(found, record.start_findings)
+                yield sanitize_job(replace(job, in_container=bool(record.standby), refusals=codes))
 
 
 def _shared_records(
@@ -151,6 +157,7 @@ def _cluster_jobs(
     log: Log,
     takes: RecoverableTakes | None,
     seen_running: Callable[[ClusterJob], bool],
+    seen_findings: Callable[[ClusterJob], list[Finding]],
 ) -> Iterator[RunningJob]:
     if settings.cluster is None or not known:
         return
@@ -163,7 +170,10 @@ def _cluster_jobs(
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
         with isolate_job_errors(job.id, log):
-            if not (seen_running(job) or may_run(jobs, job, cluster, log)):
+            findings: list[Finding] = []
+            if seen_running(job):
+                findings = seen_findings(job)
+            elif not may_run(jobs, job, cluster, log, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             unskippable, no_replay = policy_view(job, cluster) if wants_same_step(job.labels) else (False, "")
@@ -183,5 +193,6 @@ def _cluster_jobs(
                 in_container=job.in_containers,
                 unskippable_step=unskippable,
                 no_replay=no_replay,
+                refusals=running_findings.refusal_codes(findings, job.start_findings),
             )
             yield sanitize_job(found)

@@ -177,6 +177,8 @@ class PolicyJobState:
 
     last_runs: dict[PolicyTask, LastRun] = field(default_factory=dict)
     stats: JobStats = field(default_factory=JobStats)
+    refusals: tuple[str, ...] = ()
+    """The job's `RunningJob.refusals`, for a metric. They are not saved, since each poll reads them."""
 
     def for_owner(self, owner: str) -> PolicyJobState:
         """Return this saved state of a job if it belongs to `owner`. If another owner used the job id before,

@@ -104,7 +104,7 @@ class JobQuery(_message.Message):
     def __init__(self, job: _Optional[str] = ..., tree: _Optional[int] = ...) -> None: ...
 
 class JobFacts(_message.Message):
-    __slots__ = ("state", "incarnation", "pid", "exit_code", "signal", "log")
+    __slots__ = ("state", "incarnation", "pid", "exit_code", "signal", "log", "findings")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNKNOWN: _ClassVar[JobFacts.State]
@@ -121,13 +121,15 @@ class JobFacts(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
     LOG_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
     state: JobFacts.State
     incarnation: int
     pid: int
     exit_code: int
     signal: int
     log: str
-    def __init__(self, state: _Optional[_Union[JobFacts.State, str]] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., exit_code: _Optional[int] = ..., signal: _Optional[int] = ..., log: _Optional[str] = ...) -> None: ...
+    findings: str
+    def __init__(self, state: _Optional[_Union[JobFacts.State, str]] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., exit_code: _Optional[int] = ..., signal: _Optional[int] = ..., log: _Optional[str] = ..., findings: _Optional[str] = ...) -> None: ...
 
 class LogQuery(_message.Message):
     __slots__ = ("job", "tree", "offset", "tail_lines")

@@ -198,6 +198,7 @@ class JobStore:
     """The records of this node's jobs in a state directory, one folder for each job."""
 
     def __init__(self, state_dir: Path) -> None:
+        self.state_dir = state_dir
         self._jobs = state_dir / "jobs"
         self.index = NodeJobIndex(state_dir, self._has_ended)
 

@@ -11,6 +11,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.preflight.running import not_checked
 from cw_snapshot.snapshot.preflight.start import devices
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
@@ -47,8 +48,7 @@ def _errors_as_warnings(found: Iterator[Finding]) -> Iterator[Finding]:
         yield from found
     except (CwError, OSError) as error:
         why = error.message if isinstance(error, CwError) else str(error)
-        what = "it could not be checked whether the job can be taken"
-        yield Finding("not-checked", Severity.WARNING, what, why, "run `cw-snapshot take --plan` on it")
+        yield not_checked(why)
 
 
 def _check_criu() -> Iterator[Finding]:

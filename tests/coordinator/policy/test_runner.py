@@ -444,7 +444,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     metrics = PolicyMetrics(
         None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election, fabric=fabric
     )
-    metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
+    metrics.update({"a": PolicyJobState(stats=stats, refusals=("nccl",))}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"
     for name in ("prometheus-alerts.yaml", "grafana-dashboard.json"):

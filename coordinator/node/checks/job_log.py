@@ -1,0 +1,73 @@
+"""Writes to a running job's log which findings are new, and which are withdrawn.
+
+No file is opened by a name that the job's user could change, and none is written with root's rights.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access import rights
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
+from cw_snapshot.snapshot.output import log_pipe
+from cw_snapshot.snapshot.runtimes import lookup
+
+_STDERR = 2
+
+
+def log_changes(record: JobRecord, before: Sequence[Finding], after: Sequence[Finding]) -> None:
+    """Log the difference between two lists of shown findings. A failure is ignored: `ps` has them too.
+
+    It may block for as long as nobody reads a container's output.
+    """
+    lines = [f"job {record.id}: no longer found: {one.what}" for one in before if one not in after]
+    new = running_findings.to_json(one for one in after if one not in before)
+    lines += start_findings.warnings(record.id, new)
+    # The job chooses parts of a finding, and a log may be shown on somebody else's terminal.
+    printable = ("".join(c if c.isprintable() else "?" for c in line) for line in lines)
+    data = [f"cw-snapshot: {line}\n".encode() for line in printable]
+    with suppress(OSError, CwError):
+        if record.standby:
+            pid, _, starttime = record.standby.partition("-")
+            write_to_stderr(int(pid), int(starttime), data)
+        elif pipe := log_pipe.of_root(record.root_pid):
+            _write_to_init(pipe.init, data)
+        elif container := lookup.of_pid(record.root_pid):  # restored into a container without a standby
+            write_to_stderr(container.init, procfs.read_stat(container.init).starttime, data)
+
+
+def _write_to_init(init: int, lines: Sequence[bytes]) -> None:
+    """Write into the pipe that a cw-init copies to the log, so that the log's size limits apply."""
+    fd = os.open(procfs.PROC / str(init) / "fd/0", os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        _write(fd, lines)
+    finally:
+        os.close(fd)
+
+
+def write_to_stderr(pid: int, starttime: int, lines: Sequence[bytes]) -> None:
+    """Write to the stderr of a container's process, as far as that process could.
+
+    Its owner may have put anything there. So we write through a copy of its descriptor, which has its access
+    mode, and with its ids. A socket or a device gets nothing: it could still tell that root is the writer.
+    """
+    with ExitStack() as opened:
+        own = rights.of_process(pid)
+        fd = procfs.copy_descriptor(pid, _STDERR)
+        opened.callback(os.close, fd)
+        mode = os.fstat(fd).st_mode
+        if procfs.is_running(pid, starttime) and (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
+            call_as(Credentials(own.uid, own.gid, own.groups), lambda: _write(fd, lines))
+
+
+def _write(fd: int, lines: Sequence[bytes]) -> None:
+    for line in lines:  # one write each, which a pipe does not mix with the job's up to 4 KiB (pipe(7))
+        os.write(fd, line)

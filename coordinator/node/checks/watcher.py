@@ -1,0 +1,91 @@
+"""The watcher: a program that has one tree checked from time to time, and exits when that tree ends.
+
+    python -I -m cw_snapshot.coordinator.node.checks.watcher PIDFD SECONDS FOLDER WORD...
+
+PIDFD is a descriptor of the tree's root process, SECONDS the time until the first check, and FOLDER the
+incarnation's folder. The WORDs are passed to each check.
+
+It lives as long as its job, so it stays small: each check is a process of its own (`check.py`). It imports
+everything at the top, because an upgrade may replace the files while it runs.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+AGAIN_SOON = 75
+"""The exit status of a check that was postponed, or has a finding that the next check must confirm."""
+_CHECK = ("-I", "-m", "cw_snapshot.coordinator.node.checks.check")
+_LONGEST_WAIT = 600.0
+_AGE_PARTS = 3
+_SOON_PARTS = 20
+
+
+def next_wait(first: float, age: float, *, soon: bool) -> float:
+    """Return the seconds until the next check of a tree that has been watched for `age` seconds.
+
+    The wait grows with the age, because a job sets up its libraries in its first minutes. That also limits
+    how many checks a user can cause by choosing a short `first` wait.
+    """
+    usual = min(age / _AGE_PARTS, _LONGEST_WAIT)
+    return max(first, usual / _SOON_PARTS if soon else usual)
+
+
+def _wait_for_exit(pidfds: Sequence[int], seconds: float | None) -> list[int]:
+    """Wait until one of these processes has exited, and return those that have."""
+    watched = select.poll()
+    for pidfd in pidfds:
+        watched.register(pidfd, select.POLLIN)
+    return [pidfd for pidfd, _ in watched.poll(None if seconds is None else seconds * 1000)]
+
+
+def _run_check(root: int, words: Sequence[str]) -> int | None:
+    """Run one check, and return its exit status; None if the tree has ended meanwhile."""
+    check = subprocess.Popen([sys.executable, *_CHECK, *words], start_new_session=True)
+    pidfd = os.pidfd_open(check.pid)
+    try:
+        ended = _wait_for_exit([root, pidfd], None)
+    finally:
+        os.close(pidfd)
+        # With its helpers, such as nvidia-smi. Until it is reaped, its pid can't be another group's.
+        os.killpg(check.pid, signal.SIGKILL)
+    return None if root in ended else check.wait()
+
+
+def _watch(root: int, first: float, words: Sequence[str]) -> None:
+    begun = time.monotonic()
+    wait = first
+    while not _wait_for_exit([root], wait):
+        status = None
+        with suppress(OSError):  # no memory or pids are left, or an upgrade is under way
+            status = _run_check(root, words)
+        wait = next_wait(first, time.monotonic() - begun, soon=status == AGAIN_SOON)
+
+
+def main(root: str, first: str, folder: str, *words: str) -> None:
+    try:  # held until the exit, so that a tree has one watcher
+        fcntl.flock(os.open(folder, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return
+    except OSError:  # NFS locks no folders. A second watcher only costs time
+        pass
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)  # a job may outlive its scheduler's notice
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    with suppress(OSError):
+        os.write(os.open("/proc/self/comm", os.O_WRONLY), b"cw-watcher")
+        os.setpriority(os.PRIO_PROCESS, 0, 0)  # not that of an urgent restore
+    if not os.fork():  # so that our caller has no child to wait for
+        _watch(int(root), float(first), words)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

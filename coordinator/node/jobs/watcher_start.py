@@ -1,0 +1,115 @@
+"""Start the watcher (`checks/watcher.py`) of a tree that has begun to run on this node."""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_stores
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.preflight.running import CheckHistory, not_checked
+
+FIRST_CHECK_VARIABLE = "CWSNAP_FIRST_CHECK_S"
+"""The variable that gives the seconds until a job's first check; 0 for no checks. The job's own value counts,
+or else that of the agent or command that starts or restores it.
+"""
+_FIRST_CHECK = 30.0
+_SHORTEST = 0.1
+_LONGEST = 86400.0
+_WATCHER = ("-I", "-m", "cw_snapshot.coordinator.node.checks.watcher")
+_NOT_PASSED = ("CW_SNAPSHOT_PASSPHRASE", "CW_SNAPSHOT_CONFIG")
+"""A check opens no repository, and the file with the starter's settings may be gone by then."""
+
+
+def first_check_seconds(environment: Mapping[str, str], *, gpu: bool = False) -> float:
+    """Return the time until the first check of a job with this environment; 0 if it gets no checks.
+
+    Only GPU jobs get them unasked, because their frameworks' defaults often refuse takes.
+
+    :param gpu: the job is known to use GPUs, whatever its environment says.
+    """
+    with suppress(KeyError, ValueError):
+        asked = float(environment[FIRST_CHECK_VARIABLE])
+        if not math.isnan(asked):
+            return min(max(asked, _SHORTEST), _LONGEST) if asked > 0 else 0.0
+    return _FIRST_CHECK if gpu or "libcwnccl.so" in environment.get("LD_PRELOAD", "") else 0.0
+
+
+def start_watcher(
+    store: JobStore,
+    record: JobRecord,
+    settings: Settings | None = None,
+    environment: Mapping[str, str] | None = None,
+    *,
+    gpu: bool = False,
+) -> None:
+    """Have a running tree checked from now on, if it is to be checked and has no watcher yet. Never raises:
+    the job does not need its watcher.
+
+    :param settings: None if this process has them in its environment.
+    :param environment: the job's; None to read that of its root process.
+    """
+    with suppress(OSError, CwError):  # the job has ended
+        if environment is None:
+            environment = _environment_of(record.root_pid)
+        default = {name: value for name, value in os.environ.items() if name == FIRST_CHECK_VARIABLE}
+        first = first_check_seconds({**default, **environment}, gpu=gpu)
+        if not first:
+            return
+        root = os.pidfd_open(record.root_pid)
+        try:
+            _spawn(root, first, store, record, settings)
+        except (OSError, subprocess.SubprocessError) as error:
+            failed = (not_checked(f"its watcher did not start: {type(error).__name__}"),)
+            running_findings.write_history(record, CheckHistory(failed, failed))
+        finally:
+            os.close(root)
+
+
+def start_missing_watchers(settings: Settings) -> None:
+    """Give each running tree of this node its watcher. That of a job in a container dies with an agent that
+    runs in a container too, and jobs of older releases have none.
+
+    It works in the background, because reading the environment of a hung job may hang.
+    """
+    threading.Thread(target=_start_all, args=(settings,), name="watchers", daemon=True).start()
+
+
+def _start_all(settings: Settings) -> None:
+    with suppress(OSError, CwError):
+        for store in (JobStore(settings.state_dir), *tree_stores(settings.state_dir).values()):
+            for view in store.all_running():
+                if view.state is JobState.RUNNING:
+                    start_watcher(store, view.record, settings)
+
+
+def _environment_of(pid: int) -> dict[str, str]:
+    words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
+    return dict(word.partition("=")[::2] for word in words)
+
+
+def _spawn(root: int, first: float, store: JobStore, record: JobRecord, settings: Settings | None) -> None:
+    ours = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
+    ours |= settings.to_environment() if settings else {}
+    words = [root, first, Path(record.status).parent, store.state_dir, record.id]
+    subprocess.run(
+        [sys.executable, *_WATCHER, *map(str, words)],
+        env=without_store_keys(ours, ()) | {"OPENBLAS_NUM_THREADS": "1"},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,  # whoever reads our output waits until all its writers have closed it
+        stderr=subprocess.DEVNULL,
+        pass_fds=[root],
+        cwd="/",
+        start_new_session=True,
+        check=True,
+    )
