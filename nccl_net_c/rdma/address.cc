@@ -1,5 +1,7 @@
 #include "address.h"
 
+#include <endian.h>
+
 #include <algorithm>
 #include <fstream>
 
@@ -84,6 +86,20 @@ verbs::AddressVector route(const Port& port, const PortAddress& own, const PortA
   if (way.is_global)
     way.grh = {peer.gid, 0, own.gid_index, 255, port.ethernet ? either(options.traffic_class) : uint8_t{}};
   return way;
+}
+
+std::optional<uint16_t> find_pkey(verbs::Context* context, const Port& port, const Options& options) {
+  constexpr int kPartition = 0x7fff;  // the top bit is the kind of membership; NCCL ignores it too
+  if (port.ethernet) return 0;
+  if (options.pkey < 0) return options.pkey_index;
+  const auto query = verbs::library().query_pkey;
+  const int wanted = options.pkey & kPartition;  // 0 marks an empty entry
+  verbs::PortAttr facts{};
+  if (!query || !wanted || verbs::query_port(context, port.number, facts)) return {};
+  for (uint16_t index = 0; index < facts.pkey_tbl_len; ++index)
+    if (uint16_t key = 0; !query(context, port.number, index, &key) && (be16toh(key) & kPartition) == wanted)
+      return index;
+  return {};
 }
 
 }  // namespace cwsnap::rdma

@@ -27,4 +27,8 @@ std::optional<PortAddress> find_address(verbs::Context* context, const Port& por
 verbs::AddressVector route(const Port& port, const PortAddress& own, const PortAddress& peer, const Options& options,
                            int traffic_class);
 
+// The index of the partition key that the settings choose; nothing if the port lacks that key. The subnet manager
+// orders each port's table, and may change it.
+std::optional<uint16_t> find_pkey(verbs::Context* context, const Port& port, const Options& options);
+
 }  // namespace cwsnap::rdma

@@ -14,6 +14,17 @@
 namespace cwsnap::rdma {
 namespace {
 
+// Whether a variable of NCCL says where packets go. Ignoring it could put a job on the wrong network, or hang it.
+// Judged by the words of its name, because each release of NCCL adds variables.
+bool chooses_path(const std::string& name) {
+  // The first only prints. The second has no effect without NCCL_IB_SUBNET_AWARE_ROUTING.
+  if (name == "NCCL_IB_WARN_RAIL_LOCAL" || name == "NCCL_IB_SUBNET_PREFIX_LEN") return false;
+  for (const std::string word : {"ADDR", "FLID", "GID", "HCA", "LID", "PATH", "PKEY", "PLANE", "RAIL", "ROUTE",
+                                 "ROUTING", "SUBNET", "VLAN"})
+    if ((name + "_").find("_" + word + "_") != name.npos) return true;
+  return false;
+}
+
 // Reads NCCL's variables, and remembers which.
 class NcclVariables {
  public:
@@ -32,12 +43,15 @@ class NcclVariables {
     return static_cast<int>(found);
   }
 
-  void warn_of_others() const {
+  void check_others() const {
     std::string others;
     for (char** entry = environ; *entry; ++entry) {
       const std::string line = *entry, name = line.substr(0, line.find('='));
-      if (name.rfind("NCCL_IB_", 0) == 0 && line.size() > name.size() + 1 && !read_.count(name))
-        others += (others.empty() ? "" : ", ") + name;
+      if (name.rfind("NCCL_IB_", 0) != 0 || line.size() <= name.size() + 1 || read_.count(name)) continue;
+      if (chooses_path(name) && line != name + "=0")
+        throw std::runtime_error(line + " chooses a path, and the plugin's RDMA transport does not know that "
+                                 "variable. Unset it, or use NCCL's own transport");
+      others += (others.empty() ? "" : ", ") + name;
     }
     if (!others.empty()) warn("the plugin's RDMA transport ignores " + others);
   }
@@ -89,6 +103,7 @@ Options Options::read() {
   o.grant_traffic_class = nccl.number("NCCL_IB_FIFO_TC", o.grant_traffic_class, -1, 255);
   o.service_level = nccl.number("NCCL_IB_SL", o.service_level, -1, 15);
   o.pkey_index = nccl.number("NCCL_IB_PKEY", o.pkey_index, 0, 65535);
+  o.pkey = nccl.number("NCCL_IB_PKEY_VALUE", o.pkey, -1, 65535);
   // A NIC has five bits for the one and three for the other. Who sets more wants more patience, not the low bits.
   o.timeout = nccl.number("NCCL_IB_TIMEOUT", o.timeout, 0, INT32_MAX);
   if (o.timeout > 31) o.timeout = 0;
@@ -98,7 +113,7 @@ Options Options::read() {
     o.adaptive_above = std::max(above, 0);
   o.relaxed_ordering = nccl.number("NCCL_IB_PCI_RELAXED_ORDERING", 2, 0, 2);
   o.flush = !nccl.number("NCCL_GDR_FLUSH_DISABLE", 0, 0, 1);
-  nccl.warn_of_others();
+  nccl.check_others();
   return o;
 }
 

@@ -28,12 +28,14 @@ struct Options {
   bool ipv6 = false;
   AddressRange address_range;
   int traffic_class = -1, grant_traffic_class = -1, service_level = -1, pkey_index = 0;
+  int pkey = -1;                  // the partition key itself; if given, `pkey_index` does not count
   int timeout = 20, retries = 7;  // a timeout of 0 is for ever
   int adaptive_routing = -1;      // below 0: on InfiniBand
   uint32_t adaptive_above = 8192;
   bool relaxed_ordering = true, flush = true;
 
-  // Throws std::runtime_error with a message for the user. Warns of NCCL_IB_ variables that it does not know.
+  // Throws std::runtime_error with a message for the user. Of the NCCL_IB_ variables that it does not know, it
+  // refuses those that choose a path, and warns of the others.
   static Options read();
 
   // A receiver's queue pairs carry the grants.

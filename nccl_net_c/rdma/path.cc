@@ -23,6 +23,11 @@ std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape
   if (!rail.context || rail.fatal || !mailbox.on[rail.number]) return nullptr;
   const auto address = rail.address(options);
   if (!address) return nullptr;
+  const auto pkey_index = find_pkey(rail.context, rail.port, options);
+  if (!pkey_index) {
+    rail.complain("is not in the partition of NCCL_IB_PKEY_VALUE");
+    return nullptr;
+  }
   std::unique_ptr<Path> path(new Path(rail, options, id));
   Endpoint& own = path->own;
   own = {*address, mailbox.address, mailbox.on[rail.number]->rkey, 0, 0, {}, traffic_class};
@@ -44,7 +49,7 @@ std::unique_ptr<Path> Path::make(Rail& rail, const Options& options, Shape shape
     own.queue_pairs[own.count++] = made->qp_num;
     verbs::QpAttr first{};
     first.qp_state = verbs::kInit;
-    first.pkey_index = static_cast<uint16_t>(rail.port.ethernet ? 0 : options.pkey_index);
+    first.pkey_index = *pkey_index;
     first.port_num = rail.port.number;
     first.qp_access_flags = verbs::kRemoteWrite | verbs::kRemoteRead;
     const int mask = verbs::kState | verbs::kPkeyIndex | verbs::kPort | verbs::kAccessFlags;

@@ -86,11 +86,15 @@ bool takes_dmabuf(verbs::Context* context) {
 bool adds_spares(const Options& options) { return !options.backups.empty() && options.backups[0] != '^'; }
 
 void check_settings(verbs::Context* context, const verbs::PortAttr& facts, const Options& options, Port& port) {
-  if (!port.ethernet && options.pkey_index >= facts.pkey_tbl_len && port.active)
+  if (port.active && !find_pkey(context, port, options))
+    throw std::runtime_error("NCCL_IB_PKEY_VALUE=" + text_variable("NCCL_IB_PKEY_VALUE") + " is not among the keys in " +
+                             port.sysfs + "/ports/" + std::to_string(port.number) +
+                             "/pkeys. Correct it, or leave " + port.name + " out with NCCL_IB_HCA");
+  if (!port.ethernet && options.pkey < 0 && options.pkey_index >= facts.pkey_tbl_len && port.active)
     throw std::runtime_error("NCCL_IB_PKEY=" + std::to_string(options.pkey_index) + " is beyond the " +
                              std::to_string(facts.pkey_tbl_len) + " entries of " + port.name +
                              ". Give the key's index in " + port.sysfs + "/ports/" + std::to_string(port.number) +
-                             "/pkeys, not the key");
+                             "/pkeys, or the key itself as NCCL_IB_PKEY_VALUE");
   if (!port.ethernet || options.gid_index < 0) return;
   port.named_gid = read_gid(context, port, options.gid_index);
   // No refusal: a job comes here again after each take, and a link may have flapped since it started.

@@ -49,6 +49,7 @@ Library load() {
   FIND(create_cq), FIND(destroy_cq), FIND(create_qp), FIND(modify_qp), FIND(destroy_qp);
 #undef FIND
   cached_list = std::exchange(found.get_device_list, list_with_present_names);
+  find(found.query_pkey, "query_pkey", false);
   find(found.reg_mr_iova2, "reg_mr_iova2", false);
   find(found.reg_dmabuf_mr, "reg_dmabuf_mr", false);
   find(found.query_port_speed, "query_port_speed", false);

@@ -203,6 +203,7 @@ struct Library {
   int (*modify_qp)(Qp*, QpAttr*, int);
   int (*destroy_qp)(Qp*);
   // Null in older releases.
+  int (*query_pkey)(Context*, uint8_t, int, uint16_t*);
   Region* (*reg_mr_iova2)(Pd*, void*, size_t, uint64_t, unsigned);
   Region* (*reg_dmabuf_mr)(Pd*, uint64_t, size_t, uint64_t, int, int);
   int (*query_port_speed)(Context*, uint32_t, uint64_t*);

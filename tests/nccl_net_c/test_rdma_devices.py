@@ -313,6 +313,10 @@ def test_bad_values_are_refused_and_unknown_variables_named(make: Make) -> None:
         "ADDR_RANGE=10.1.0.0": "is not a range",
         "ADDR_RANGE=10.1.0.0/33": "is not a range",
         "DISABLE=1": "contradicts",
+        "PKEY_VALUE=0x8005": "is not among the keys",
+        "PKEY_VALUE=0": "is not among the keys",
+        "SUBNET_AWARE_ROUTING=1": "chooses a path",
+        "FUTURE_VLAN=7": "chooses a path",
     }.items():
         name, value = f"NCCL_IB_{setting}".split("=")
         said = refusal(cluster, **{name: value})
@@ -342,6 +346,14 @@ def test_adaptive_routing(make: Make, link: str, variables: dict[str, str], plai
         before = cluster.fabric.get("a/*", "writes")
         connection.carry(b"x" * size)
         assert cluster.fabric.get("a/*", "writes") - before == expected
+
+
+def test_a_partition_key_is_looked_up_on_each_port(make: Make) -> None:
+    cluster = make(link="ib")
+    cluster.fabric.set("a/*", pkey1=0x8004, pkey2=0x8005)
+    cluster.fabric.set("b/*", pkey3=0x0005)
+    cluster.connect(NCCL_IB_PKEY_VALUE="0x8005", NCCL_IB_PKEY="1", NCCL_IB_SUBNET_AWARE_ROUTING="0").carry()
+    assert [connected(cluster, f"{host}/mlx5_0")["pkey_index"] for host in "ab"] == [2, 3]
 
 
 def test_addresses_on_infiniband(make: Make) -> None:
