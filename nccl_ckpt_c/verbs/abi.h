@@ -5,6 +5,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+enum { EVENT_GID_CHANGE = 18 };
 enum { PORT_ACTIVE = 4, LINK_INFINIBAND = 1, PORT_NEEDS_GRH = 1, QP_SETS_ADDRESS = 1 << 7 };
 #define EXTENDED UINTPTR_MAX
 
@@ -59,4 +60,8 @@ struct qp_attr { /* ibv_qp_attr */
 
 struct object { /* ibv_pd, ibv_cq, ibv_qp */
 	struct context *context;
+};
+
+struct port_event { /* ibv_async_event */
+	int port, between, type;
 };

@@ -74,16 +74,29 @@ static bool has_plugin(const char *variable, const char *usual)
 	return named ? *named && strcasecmp(named, "none") : probe(usual, 0) != NULL;
 }
 
-static const char *obstacle(void *nccl, const char *self)
+static int release_of(void *nccl)
 {
-	int version = 0, (*get_version)(int *) = dlsym(nccl, "ncclGetVersion");
-	if (!get_version || get_version(&version) || version < OLDEST_NCCL || version >= NEXT_MAJOR)
+	int release = 0, (*get_version)(int *) = dlsym(nccl, "ncclGetVersion");
+	return get_version && !get_version(&release) ? release : 0;
+}
+
+static const char *obstacle(void *nccl, const char *self, bool net_plugin_counts)
+{
+	Dl_info of_nccl;
+	int version = release_of(nccl);
+	if (version < OLDEST_NCCL || version >= NEXT_MAJOR)
 		return "it needs NCCL 2.30.7 or a newer 2.x";
 	if (dlsym(nccl, "ibv_open_device"))
 		return "this NCCL is linked against rdma-core";
+	/* symbol_list.h was written from the oldest release. What a newer one looks up must be checked. */
+	const char *unserved = NULL;
+	if (version > OLDEST_NCCL)
+		unserved = unserved_lookup(dladdr(dlsym(nccl, "ncclGetVersion"), &of_nccl) ? of_nccl.dli_fname : "");
+	if (unserved)
+		return unserved;
 	if (strcmp(basename(setting("NCCL_IBVERBS_LIB", self)), basename(self)))
 		return "NCCL_IBVERBS_LIB names another library";
-	if (has_plugin("NCCL_NET_PLUGIN", "libnccl-net.so"))
+	if (net_plugin_counts && has_plugin("NCCL_NET_PLUGIN", "libnccl-net.so"))
 		return "NCCL has a net plugin (NCCL_NET_PLUGIN=none turns it off)";
 	if (has_plugin("NCCL_GIN_PLUGIN", "libnccl-gin.so") || has_plugin("NCCL_RMA_PLUGIN", "libnccl-rma.so"))
 		return "NCCL has a GIN or RMA plugin";
@@ -116,11 +129,20 @@ static void warn(bool off, const char *why)
 		result = "NCCL WILL FAIL, as NCCL_NET=IB asks. InfiniBand stays off";
 	fprintf(stderr,
 		"cw-snapshot: WARNING: %s: %s.\n"
-		"cw-snapshot: Fix: pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'  # or -cu12\n"
-		"cw-snapshot:      export NCCL_NET_PLUGIN=none NCCL_NET=IB\n"
-		"cw-snapshot: Or, with any NCCL, use our net plugin with CWSNAP_NET_TRANSPORT=rdma, and unset NCCL_IB_DISABLE.\n"
-		"cw-snapshot: To accept TCP: export NCCL_NET=Socket. See docs/guides/gpu.md.\n",
+		"cw-snapshot: Fix: leave NCCL_NET, NCCL_NET_PLUGIN, NCCL_IB_DISABLE and CWSNAP_NET_TRANSPORT unset, also in "
+		"nccl.conf: --gpu then keeps RDMA by itself.\n"
+		"cw-snapshot: To accept TCP: export NCCL_NET=Socket. See docs/guides/rdma.md.\n",
 		result, why);
+}
+
+/* Why NCCL can't use this library; else NULL. It changes and prints nothing.
+ * `net_plugin_counts` is false for a caller that would turn NCCL's net plugin off. */
+EXPORT const char *cw_verbs_obstacle(void *nccl, bool net_plugin_counts)
+{
+	Dl_info self;
+	if (!dladdr((void *)obstacle, &self))
+		return "libcwverbs.so can't find its own path";
+	return obstacle(nccl, self.dli_fname, net_plugin_counts);
 }
 
 /* Call once, before NCCL's first communicator, with dlopen's handle of it. Returns 1 if NCCL will use this
@@ -136,7 +158,7 @@ EXPORT int cw_verbs_choose(void *nccl)
 	Dl_info self;
 	if (strtol(off, NULL, 0) || !has_devices() || !dladdr((void *)obstacle, &self))
 		return 0;
-	const char *why = obstacle(nccl, self.dli_fname);
+	const char *why = obstacle(nccl, self.dli_fname, true);
 	if (why) {
 		if (!ours || !expects_tcp())
 			warn(ours, why);
@@ -146,5 +168,7 @@ EXPORT int cw_verbs_choose(void *nccl)
 		return 0;
 	if (ours)
 		setenv("NCCL_IB_DISABLE", OUR_ON, 1);
+	if (release_of(nccl) > OLDEST_NCCL)
+		caching_nccl = dlsym(nccl, "ncclGetVersion");
 	return 1;
 }

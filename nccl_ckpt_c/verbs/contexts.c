@@ -68,16 +68,43 @@ void end_use(struct use *use)
 	unlock();
 }
 
+/* Called whenever an event thread asks for an event, so it has handled its last. Returns whether its next is our
+ * GID_CHANGE. NCCL's threads look only at their own port, so each must get that. */
+static bool gets_gid_event(struct proxy *proxy)
+{
+	static _Thread_local struct {
+		bool counted, handling;
+		int gid_events;
+	} thread;
+	lock();
+	if (!thread.counted) {
+		thread.counted = true;
+		thread.gid_events = proxy->gid_events;
+		proxy->event_threads++;
+	}
+	if (thread.handling && thread.gid_events == proxy->gid_events)
+		proxy->gid_events_open--;
+	thread.handling = proxy->real && thread.gid_events != proxy->gid_events;
+	if (thread.handling)
+		thread.gid_events = proxy->gid_events;
+	unlock();
+	return thread.handling;
+}
+
 /* A thread blocked in read(2) would keep the device open. */
 int get_async_event(struct context *context, void *event)
 {
 	struct proxy *proxy = proxy_of(context);
 	if (!proxy)
 		return real.ibv_get_async_event(context, event);
-	for (;;) {
+	for (bool ours = gets_gid_event(proxy);; ours = false) {
 		struct use use __attribute__((cleanup(end_use))) = use_of(proxy, true);
 		if (!use.real)
 			return -1;
+		if (ours || gets_gid_event(proxy)) {
+			*(struct port_event *)event = (struct port_event){.port = 1, .type = EVENT_GID_CHANGE};
+			return 0;
+		}
 		struct pollfd fds[] = {{use.real->event_fd, POLLIN, 0}, {proxy->wake_fd, POLLIN, 0}};
 		if (poll(fds, 2, -1) <= 0 || fds[1].revents)
 			continue;
@@ -254,7 +281,19 @@ static bool reopen(struct proxy *proxy, char *why, size_t size)
 		}
 	}
 	proxy->guid = guid;
+	if (caches_roce_gid(proxy)) { /* also on the same node: a new container has new addresses */
+		proxy->gid_events++;
+		proxy->gid_events_open = proxy->event_threads;
+	}
 	return true;
+}
+
+/* Not for ever, since an event thread ends at an error. replace_cached_gids then sees what is stale. */
+static void wait_for_gid_events(struct proxy *proxy)
+{
+	enum { NAP_US = 1000, MOST_NAPS = 30000 };
+	for (int nap = 0; nap < MOST_NAPS && proxy->real && proxy->gid_events_open > 0; nap++)
+		usleep(NAP_US);
 }
 
 /* Opens this node's devices. Returns 0, or -1 with the cause in `why`. May be repeated. */
@@ -264,6 +303,11 @@ EXPORT int cw_verbs_up(char *why, size_t size)
 	struct proxy *proxy = proxies;
 	while (proxy && (proxy->real || proxy->closed || reopen(proxy, why, size)))
 		proxy = proxy->next;
+	struct proxy *all = proxies;
 	unlock();
-	return proxy ? -1 : 0;
+	if (proxy)
+		return -1;
+	for (proxy = all; proxy; proxy = proxy->next)
+		wait_for_gid_events(proxy);
+	return replace_cached_gids(all, why, size) ? 0 : -1;
 }

@@ -3,7 +3,7 @@
  * NCCL reads a port's LID once, but its GID for every connection, and sends both to the peer
  * (transport/net_ib/connect.cc). So a changed LID travels in two unused bytes of the GID. We claim that every
  * InfiniBand port needs a global route header; then the peer's NCCL passes that GID to ibv_modify_qp, where we
- * undo both. */
+ * undo both. For releases that read the GID only once too, see cached_gids.c. */
 #include <errno.h>
 #include <string.h>
 
@@ -51,15 +51,14 @@ int query_port_sized(struct context *context, uint8_t number, struct port_attr *
 	if (error || !use.proxy)
 		return error;
 	if (attr->state == PORT_ACTIVE && !use.proxy->ports[number].known)
-		use.proxy->ports[number] = (struct port){true, attr->link, attr->lid, attr->mtu};
+		use.proxy->ports[number] = (struct port){.known = true, attr->link, attr->lid, attr->mtu};
 	if (on_infiniband(use.proxy, number))
 		attr->flags |= PORT_NEEDS_GRH;
 	return 0;
 }
 
-int query_gid(struct context *context, uint8_t number, int index, uint8_t *gid)
+static int read_gid(struct use use, uint8_t number, int index, uint8_t *gid)
 {
-	USING(use, context);
 	int error = use.real ? real.ibv_query_gid(use.real, number, index, gid) : -1;
 	if (error || !on_infiniband(use.proxy, number) || !has_room(gid))
 		return error;
@@ -69,6 +68,23 @@ int query_gid(struct context *context, uint8_t number, int index, uint8_t *gid)
 	if (now.lid != use.proxy->ports[number].lid)
 		set_spare(gid, now.lid);
 	return 0;
+}
+
+int query_gid(struct context *context, uint8_t number, int index, uint8_t *gid)
+{
+	USING(use, context);
+	int error = read_gid(use, number, index, gid);
+	if (!error && use.proxy)
+		note_gid(use.proxy, number, index, gid);
+	return error;
+}
+
+bool current_gid(struct proxy *proxy, uint8_t number, int index, uint8_t *gid)
+{
+	USING(use, &proxy->shown);
+	struct port_attr now;
+	return use.real && !read_port(use.real, number, &now, sizeof now) && now.state == PORT_ACTIVE &&
+	       !read_gid(use, number, index, gid);
 }
 
 static int correct(struct context *context, struct address *peer)

@@ -1,4 +1,5 @@
-/* What NCCL looks up (its misc/ibvsymbols.cc and misc/mlx5dvsymbols.cc). See symbols.c and exports.map. */
+/* What NCCL looks up (its misc/ibvsymbols.cc and misc/mlx5dvsymbols.cc). See symbols.c and exports.map.
+ * A function that takes a context must be WRAPPED. lookups.c notices an NCCL that wants more. */
 WRAPPED(ibv_get_device_list, "IBVERBS_1.1", real.ibv_get_device_list);
 WRAPPED(ibv_free_device_list, "IBVERBS_1.1", real.ibv_free_device_list);
 WRAPPED(ibv_open_device, "IBVERBS_1.1", open_device);
@@ -7,6 +8,7 @@ WRAPPED(ibv_get_async_event, "IBVERBS_1.1", get_async_event);
 WRAPPED(ibv_query_device, "IBVERBS_1.1", query_device);
 WRAPPED(ibv_query_port, "IBVERBS_1.1", query_port);
 WRAPPED(ibv_query_gid, "IBVERBS_1.1", query_gid);
+WRAPPED(ibv_query_pkey, "IBVERBS_1.1", query_pkey);
 WRAPPED(ibv_alloc_pd, "IBVERBS_1.1", alloc_pd);
 WRAPPED(ibv_dealloc_pd, "IBVERBS_1.1", dealloc_pd);
 WRAPPED(ibv_create_cq, "IBVERBS_1.1", create_cq);
@@ -25,6 +27,10 @@ PASSED(ibv_dereg_mr, "IBVERBS_1.1");
 PASSED(ibv_create_qp, "IBVERBS_1.1");
 PASSED(ibv_query_qp, "IBVERBS_1.1");
 PASSED(ibv_destroy_qp, "IBVERBS_1.1");
+PASSED(ibv_create_ah, "IBVERBS_1.1");
+PASSED(ibv_destroy_ah, "IBVERBS_1.1");
+PASSED(ibv_create_srq, "IBVERBS_1.1");
+PASSED(ibv_destroy_srq, "IBVERBS_1.1");
 PASSED(ibv_reg_mr_iova2, "IBVERBS_1.8");
 PASSED(ibv_query_ece, "IBVERBS_1.10");
 PASSED(ibv_set_ece, "IBVERBS_1.10");

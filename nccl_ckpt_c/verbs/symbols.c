@@ -36,6 +36,12 @@ static int query_port_speed(struct context *context, uint32_t number, uint64_t *
 	return use.real ? real.ibv_query_port_speed(use.real, number, speed) : ENODEV;
 }
 
+static int query_pkey(struct context *context, uint8_t number, int index, uint16_t *key)
+{
+	USING(use, context);
+	return use.real ? real.ibv_query_pkey(use.real, number, index, key) : -1;
+}
+
 static int query_mlx5(struct context *context, void *attr)
 {
 	USING(use, context);

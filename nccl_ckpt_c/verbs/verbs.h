@@ -14,6 +14,9 @@ struct port {
 	uint8_t link;
 	uint16_t lid;
 	uint32_t mtu;
+	bool gid_read, gid_cached; /* see cached_gids.c */
+	int gid_index;
+	uint8_t gid[16]; /* the last that NCCL has read */
 };
 
 /* Never freed: NCCL's event threads never end. */
@@ -28,6 +31,9 @@ struct proxy {
 	int calls; /* threads that use `real` */
 	atomic_int objects; /* living protection domains and completion queues */
 	bool closing, closed;
+	int event_threads; /* NCCL has one for each port */
+	int gid_events; /* how many we have raised */
+	atomic_int gid_events_open; /* threads that have yet to handle the last of them */
 	uint64_t guid; /* of the device last in use */
 	struct port ports[UINT8_MAX + 1];
 };
@@ -43,6 +49,7 @@ extern struct real_verbs {
 	int (*ibv_query_port)(struct context *, uint8_t, struct port_attr *);
 	int (*ibv_query_port_speed)(struct context *, uint32_t, uint64_t *);
 	int (*ibv_query_gid)(struct context *, uint8_t, int, uint8_t *);
+	int (*ibv_query_pkey)(struct context *, uint8_t, int, uint16_t *);
 	struct object *(*ibv_alloc_pd)(struct context *);
 	int (*ibv_dealloc_pd)(struct object *);
 	struct object *(*ibv_create_cq)(struct context *, int, void *, void *, int);
@@ -53,6 +60,10 @@ extern struct real_verbs {
 } real;
 /* Loads rdma-core; false if it is not installed. */
 bool load_real(void);
+
+/* lookups.c */
+/* Why this library may not serve the NCCL in the file `path`; else NULL. Valid until the next call. */
+const char *unserved_lookup(const char *path);
 
 /* contexts.c */
 struct context *open_device(struct device *device);
@@ -70,7 +81,17 @@ struct use {
 struct use begin_use(struct context *context);
 void end_use(struct use *use);
 
+/* cached_gids.c */
+/* An address in NCCL's code, if its release may cache GIDs; else NULL. */
+extern const void *caching_nccl;
+void note_gid(struct proxy *proxy, uint8_t number, int index, const uint8_t *gid);
+bool caches_roce_gid(const struct proxy *proxy);
+/* Brings NCCL's copies of GIDs up to date. Returns false with the cause in `why`. Needs open devices, and no lock. */
+bool replace_cached_gids(struct proxy *proxies, char *why, size_t size);
+
 /* ports.c */
+/* As query_gid, but NCCL does not get the result. False unless the port is active. */
+bool current_gid(struct proxy *proxy, uint8_t number, int index, uint8_t *gid);
 int query_port_sized(struct context *context, uint8_t number, struct port_attr *attr, size_t size);
 int query_gid(struct context *context, uint8_t number, int index, uint8_t *gid);
 int modify_qp(struct object *qp, struct qp_attr *attr, int mask);

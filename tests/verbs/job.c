@@ -24,7 +24,9 @@ static int nics, first_fds;
 static struct nic {
 	struct ibv_context *context;
 	struct ibv_port_attr port;
+	union ibv_gid *cached; /* with CACHE=static or heap, as NCCL 2.31 and newer */
 } nic[2];
+static union ibv_gid static_gids[2];
 
 struct end {
 	struct nic *nic;
@@ -62,10 +64,18 @@ static void check_closed(void)
 	fclose(maps);
 }
 
-static void *wait_for_events(void *context)
+static bool on_roce(const struct nic *n)
 {
+	return n->port.link_layer == IBV_LINK_LAYER_ETHERNET;
+}
+
+static void *wait_for_events(void *of_nic)
+{
+	struct nic *n = of_nic;
 	for (struct ibv_async_event event;; sem_post(&events)) {
-		CHECK(IBV(get_async_event)(context, &event) == 0);
+		CHECK(IBV(get_async_event)(n->context, &event) == 0);
+		if (event.event_type == IBV_EVENT_GID_CHANGE && on_roce(n))
+			usleep(20000), CHECK(IBV(query_gid)(n->context, 1, 1, n->cached) == 0);
 		IBV(ack_async_event)(&event);
 	}
 	return NULL;
@@ -82,8 +92,12 @@ static void open_devices(void)
 		pthread_t thread;
 		CHECK(n->context = IBV(open_device)(list[n - nic]));
 		CHECK(verbs_get_ctx_op(n->context, query_port)->query_port(n->context, 1, &n->port, sizeof n->port) == 0);
+		if (getenv("CACHE")) {
+			n->cached = strcmp(getenv("CACHE"), "heap") ? &static_gids[n - nic] : malloc(sizeof *n->cached);
+			CHECK(IBV(query_gid)(n->context, 1, on_roce(n), n->cached) == 0);
+		}
 		for (int i = 0; i < 2; i++)
-			CHECK(pthread_create(&thread, NULL, wait_for_events, n->context) == 0);
+			CHECK(pthread_create(&thread, NULL, wait_for_events, n) == 0);
 	}
 	IBV(free_device_list)(list);
 }
@@ -92,8 +106,11 @@ static void create(struct end *end)
 {
 	struct ibv_context *context = end->nic->context;
 	end->gid_index = end->nic->port.link_layer == IBV_LINK_LAYER_ETHERNET;
-	CHECK(IBV(query_gid)(context, 1, end->gid_index, &end->gid) == 0);
 	CHECK(end->pd = IBV(alloc_pd)(context));
+	if (end->nic->cached)
+		end->gid = *end->nic->cached;
+	else
+		CHECK(IBV(query_gid)(context, 1, end->gid_index, &end->gid) == 0);
 	CHECK(!strcmp(IBV(get_device_name)(context->device), end->pd->context->device->name));
 	CHECK(end->cq = IBV(create_cq)(context, 4, NULL, NULL, 0));
 	CHECK(end->mr = IBV(reg_mr)(end->pd, end->data, sizeof end->data, ACCESS));
@@ -215,7 +232,7 @@ int main(int argc, char **argv)
 	first_fds = count_fds();
 	void *library = dlopen(argv[1], RTLD_NOW | (strstr(argv[1], "libnccl") ? RTLD_GLOBAL : 0));
 	int (*choose)(void *) = dlsym(library, "cw_verbs_choose");
-	int chosen = choose ? choose(dlopen(NULL, RTLD_NOW)) : init_communicator();
+	int chosen = choose ? choose(dlopen(getenv("NEWER_NCCL"), RTLD_NOW)) : init_communicator();
 	printf("%s %s\n", atoi(getenv("NCCL_IB_DISABLE") ?: "0") ? "off" : "on", chosen ? "with us" : "without us");
 	for (int i = 2; i < argc; i++)
 		step(argv[i]);

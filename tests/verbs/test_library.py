@@ -61,6 +61,23 @@ def test_connects_after_every_move(job: Job, fabric: str) -> None:
     assert job(f"open {ROUND} {moves}", fabric) == ["on with us", *(f"round {n}" for n in range(1, 6))]
 
 
+@pytest.mark.parametrize(
+    "variables", ["CACHE=static", "CACHE=static GRH=1", "CACHE=static ROUTED=1", "CACHE=heap LINK=2", ""]
+)
+def test_a_newer_nccl_may_read_gids_only_once(job: Job, variables: str) -> None:
+    hosts = ["", "HOST=2 LID0=301 LID1=300", "HOST=3 LID0=40000", "HOST=1 LID0=300 LID1=301"]
+    moves = " ".join(f"event event down {host} up {ROUND}" for host in hosts)
+    rounds = job(f"open {ROUND} {moves}", f"VERSION=23207 {variables}")[1:]
+    assert rounds == [f"round {n}" for n in range(1, 6)]
+
+
+def test_a_gid_that_cannot_be_renewed_is_an_error(job: Job) -> None:
+    _, first, refusal, second = job(
+        f"open down up {ROUND} down HOST=2 up down HOST=1 up {ROUND}", "VERSION=23207 CACHE=heap"
+    )
+    assert (first, "this NCCL keeps the old one" in refusal, second) == ("round 1", True, "round 2")
+
+
 def test_event_threads_never_keep_a_device_open(job: Job) -> None:
     assert job("open " + "down closed up " * 200 + ROUND)[1:] == ["round 1"]
 
@@ -124,7 +141,27 @@ def test_infiniband_is_on_only_where_it_is_certain(job: Job, variables: str, ver
     first, *said = job("", variables)
     assert first == verdict
     assert why in said[0] if why else not said
-    assert not said or "export NCCL_NET_PLUGIN=none NCCL_NET=IB" in said[2]
+    assert not said or "--gpu then keeps RDMA by itself" in said[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "lacking"),
+    [
+        ("ibv_query_pkey", False),
+        ("mlx5dv_devx_obj_create", False),
+        ("ibv_query_future failed", False),
+        ("ibv_query_future", True),
+        ("mlx5dv_future", True),
+    ],
+)
+def test_a_newer_nccl_that_asks_for_a_verb(job: Job, tmp_path: Path, text: str, lacking: bool) -> None:
+    (source := tmp_path / "newer.c").write_text(
+        f'const char *wanted = "{text}"; int ncclGetVersion(int *version) {{ return *version = 29900, 0; }}'
+    )
+    newer = compile_c([source], tmp_path / "newer.so", "-shared", "-fPIC")
+    first, *said = job("", f"NEWER_NCCL={newer}")
+    assert first == ("off without us" if lacking else "on with us")
+    assert f"InfiniBand stays off: this NCCL asks for {text}," in said[0] if lacking else not said
 
 
 def test_a_plugin_that_nccl_would_find_by_itself(job: Job, built: Path, tmp_path: Path) -> None:
