@@ -6,6 +6,7 @@
 #include <stdexcept>
 
 #include "addresses.h"
+#include "network/choice.h"
 #include "take.h"
 #include "verbs_calls.h"
 
@@ -152,7 +153,7 @@ std::string status(Process& self, bool verbs) {
          ",\"busy\":" + (busy ? "true" : "false") + ",\"comms\":[" + comms + "],\"counts\":{" + counts +
          "},\"refusals\":[" + refusals + "],\"verbs\":" + (verbs ? "true" : "false") +
          ",\"connects\":true,\"release\":" + to_string(self.release) + ",\"settings\":{" + settings +
-         "},\"address\":" + json(addresses::usual()) + "}";
+         "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) + "}";
 }
 
 }  // namespace

@@ -90,6 +90,7 @@ LocalCall::~LocalCall() {
 
 const void* this_thread() { return &thread; }
 void forget_thread() { thread = {}; }
+bool in_group() { return thread.groups; }
 
 // A group waits at its first call, not here: torch wraps its aborts in one.
 CW_EXPORT Result ncclGroupStart() {

@@ -53,5 +53,6 @@ class LocalCall : public Access {
 
 const void* this_thread();  // as in an Effect
 void forget_thread();       // in a forked child
+bool in_group();            // between this thread's ncclGroupStart and ncclGroupEnd
 
 }  // namespace cwsnap

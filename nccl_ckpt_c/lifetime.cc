@@ -4,8 +4,9 @@
 
 #include "control.h"
 #include "gate.h"
+#include "network/choice.h"
+#include "network/named_config.h"
 #include "rescue.h"
-#include "verbs_calls.h"
 
 namespace cwsnap {
 namespace {
@@ -81,12 +82,38 @@ CommRank* make(Call& call, uint64_t id, Handle* out, const void* config, Functio
   return nullptr;
 }
 
+// As `make`, on the network of that name, if any. `function` also takes the configuration.
 template <typename Function>
-Result init(const UniqueId* id, Handle* out, const void* config, Function function) {
-  if (inside_nccl || !id) return function(out);
-  verbs::offer();
+CommRank* make_on(const char* network, Call& call, uint64_t id, Handle* out, void* given, Function function) {
+  // A child without a configuration gets its parent's, with the name.
+  network::NamedConfig config(given, given || !call.comm ? network : nullptr);
+  CommRank* comm = make(call, id, out, config.get(), [&](Handle* to) { return function(to, config.get()); });
+  if (comm)
+    comm->network = network;
+  else if (out && accepted(call.result))
+    call.self.untracked_networks[*out] = network;
+  return comm;
+}
+
+// Makes a child of a communicator for which the job has NCCL's own handle, on its parent's network.
+template <typename Function>
+Result make_untracked_child(Handle parent, Handle* out, void* given, Function function) {
+  if (inside_nccl) return function(out, given);
+  Access access;
+  auto& networks = access.self.untracked_networks;
+  const char* network = networks.count(parent) ? networks[parent] : nullptr;
+  network::NamedConfig config(given, given ? network : nullptr);
+  const Result result = access.run([&] { return function(out, config.get()); });
+  if (out && *out && accepted(result)) networks[*out] = network;
+  return result;
+}
+
+template <typename Function>
+Result init(const UniqueId* id, int id_count, int size, int rank, Handle* out, void* config, Function function) {
+  if (inside_nccl || !id) return function(out, config);
   Call call(nullptr, Call::uncounted);
-  CommRank* comm = make(call, hash(id, sizeof *id), out, config, function);
+  const char* network = call.run([&] { return network::choose(id, id_count, size, rank, config, in_group()); });
+  CommRank* comm = make_on(network, call, hash(id, sizeof *id), out, config, function);
   // Then all ids are equal, and none has a root before it is used. The variable may come from nccl.conf.
   if (comm && (getenv("NCCL_COMM_ID") || !memcmp(id, &kFixedMagic, sizeof kFixedMagic)))
     comm->refusals["NCCL_COMM_ID"] = 1;
@@ -96,24 +123,27 @@ Result init(const UniqueId* id, Handle* out, const void* config, Function functi
 }  // namespace
 
 CW_EXPORT Result ncclCommInitRank(Handle* out, int size, UniqueId id, int rank) {
-  return init(&id, out, nullptr, [&](Handle* to) { return REAL(ncclCommInitRank)(to, size, id, rank); });
+  return init(&id, 1, size, rank, out, nullptr, [&](Handle* to, void* with) {
+    return with ? REAL(ncclCommInitRankConfig)(to, size, id, rank, with) : REAL(ncclCommInitRank)(to, size, id, rank);
+  });
 }
 
 CW_EXPORT Result ncclCommInitRankConfig(Handle* out, int size, UniqueId id, int rank, void* config) {
-  return init(&id, out, config,
-              [&](Handle* to) { return REAL(ncclCommInitRankConfig)(to, size, id, rank, config); });
+  return init(&id, 1, size, rank, out, config,
+              [&](Handle* to, void* with) { return REAL(ncclCommInitRankConfig)(to, size, id, rank, with); });
 }
 
 CW_EXPORT Result ncclCommInitRankScalable(Handle* out, int size, int rank, int count, UniqueId* ids,
                                           void* config) {
-  return init(count > 0 ? ids : nullptr, out, config,
-              [&](Handle* to) { return REAL(ncclCommInitRankScalable)(to, size, rank, count, ids, config); });
+  return init(count > 0 ? ids : nullptr, count, size, rank, out, config, [&](Handle* to, void* with) {
+    return REAL(ncclCommInitRankScalable)(to, size, rank, count, ids, with);
+  });
 }
 
 CW_EXPORT Result ncclCommInitAll(Handle* out, int count, const int* devices) {
   const auto function = [&] { return REAL(ncclCommInitAll)(out, count, devices); };
   if (inside_nccl) return function();
-  verbs::offer();
+  network::choose_alone();  // takes no configuration, and needs no network
   Call call(nullptr, Call::uncounted);
   std::vector<Context> contexts;
   call.result = call.run([&] {
@@ -139,25 +169,25 @@ CW_EXPORT Result ncclCommInitAll(Handle* out, int count, const int* devices) {
 }
 
 CW_EXPORT Result ncclCommSplit(Handle parent, int color, int key, Handle* out, void* config) {
-  const auto function = [&](Handle* to) { return REAL(ncclCommSplit)(parent, color, key, to, config); };
-  if (!is_ours(parent)) return function(out);
+  const auto function = [&](Handle* to, void* with) { return REAL(ncclCommSplit)(parent, color, key, to, with); };
+  if (!is_ours(parent)) return make_untracked_child(parent, out, config, function);
   Call call(parent, Call::counted);
   if (call.result) return call.result;
   parent = call.real;
   call.count(call.comm->calls);
   const uint64_t id = child_id(*call.comm, 0, color);
-  if (color == kNoColor) return call.result = call.run([&] { return function(out); });
-  make(call, id, out, config, function);
+  if (color == kNoColor) return call.result = call.run([&] { return function(out, config); });
+  make_on(call.comm->network, call, id, out, config, function);
   return call.result;
 }
 
 // Not counted, because the excluded ranks don't call it.
 CW_EXPORT Result ncclCommShrink(Handle parent, int* excluded, int count, Handle* out, void* config,
                                 int flags) {
-  const auto function = [&](Handle* to) {
-    return REAL(ncclCommShrink)(parent, excluded, count, to, config, flags);
+  const auto function = [&](Handle* to, void* with) {
+    return REAL(ncclCommShrink)(parent, excluded, count, to, with, flags);
   };
-  if (!is_ours(parent)) return function(out);
+  if (!is_ours(parent)) return make_untracked_child(parent, out, config, function);
   if (flags & kShrinkAborts) rescue::wait_before_abort(parent);
   Call call(parent, Call::uncounted);
   if (call.result) return call.result;
@@ -165,20 +195,22 @@ CW_EXPORT Result ncclCommShrink(Handle parent, int* excluded, int count, Handle*
   std::vector<int> sorted(excluded, excluded && count > 0 ? excluded + count : excluded);
   std::sort(sorted.begin(), sorted.end());
   const uint64_t way = hash(sorted.data(), sorted.size() * sizeof(int));
-  make(call, child_id(*call.comm, way, 0), out, config, function);
+  make_on(call.comm->network, call, child_id(*call.comm, way, 0), out, config, function);
   return call.result;
 }
 
 // Old and new ranks pass nothing in common from which they could derive one id.
 CW_EXPORT Result ncclCommGrow(Handle parent, int size, const UniqueId* id, int rank, Handle* out,
                               void* config) {
-  const auto function = [&](Handle* to) { return REAL(ncclCommGrow)(parent, size, id, rank, to, config); };
-  if (inside_nccl || (parent && !is_ours(parent))) return function(out);
-  verbs::offer();
+  const auto function = [&](Handle* to, void* with) { return REAL(ncclCommGrow)(parent, size, id, rank, to, with); };
+  if (inside_nccl) return function(out, config);
+  network::NamedConfig named(config, network::choose_alone());
+  if (parent && !is_ours(parent)) return function(out, named.get());
   Call call(parent, Call::uncounted);
   if (call.result) return call.result;
   parent = call.real;
-  if (CommRank* comm = make(call, random_number(), out, config, function)) comm->refusals[__func__] = 1;
+  if (CommRank* comm = make_on(network::choose_alone(), call, random_number(), out, named.get(), function))
+    comm->refusals[__func__] = 1;
   return call.result;
 }
 

@@ -47,6 +47,7 @@ struct CommRank {
   int rank = 0, size = 0, device = 0;
   Context context = nullptr;
   std::shared_ptr<ConfigCopy> config;
+  const char* network = nullptr;  // the name that we gave NCCL for it, and give for its children
   CommRank* parent = nullptr;
   std::map<uint64_t, uint64_t> children;  // how many were made in each way
 
@@ -95,6 +96,7 @@ struct Process {
   std::string why;
   std::vector<CommRank*> all, living;
   std::set<std::string> refusals;  // for good
+  std::map<Handle, const char*> untracked_networks;  // as CommRank::network, by NCCL's own handles
 
   int units = 0, visitors = 0;  // see gate.h
   std::vector<Effect> effects;

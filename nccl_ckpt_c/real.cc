@@ -14,7 +14,7 @@
 namespace cwsnap {
 namespace {
 
-constexpr char kLandmark[] = "ncclGetUniqueId";  // every NCCL has it, and we don't
+constexpr char kLandmark[] = "ncclGetErrorString";  // every NCCL has it, and we don't
 constexpr const char* kWithoutCommunicator[] = {
     "ncclGetUniqueId",       "ncclGetVersion",
     "ncclGetErrorString",    "ncclMemAlloc",

@@ -4,6 +4,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 
+#include "network/vote.h"
 #include "real.h"
 
 namespace cwsnap::sockets {
@@ -32,6 +33,14 @@ int make(const Next& next, const void* caller, Arguments... arguments) {
   return fd;
 }
 
+template <typename Next, typename... Arguments>
+int accept_from(const Next& next, const void* caller, int listener, Arguments... arguments) {
+  for (;;) {
+    const int fd = make(next, caller, listener, arguments...);
+    if (!is_nccl_code(caller) || !vote::intercept(listener, fd)) return fd;
+  }
+}
+
 }  // namespace
 
 bool made_by_nccl(int fd, uint32_t inode) { return fd < kMostDescriptors && inode && inodes[fd] == inode; }
@@ -45,10 +54,10 @@ CW_EXPORT int socket(int family, int type, int protocol) noexcept {
 
 CW_EXPORT int accept(int fd, sockaddr* peer, socklen_t* size) {
   using namespace cwsnap::sockets;
-  return make(next_accept, __builtin_return_address(0), fd, peer, size);
+  return accept_from(next_accept, __builtin_return_address(0), fd, peer, size);
 }
 
 CW_EXPORT int accept4(int fd, sockaddr* peer, socklen_t* size, int flags) {
   using namespace cwsnap::sockets;
-  return make(next_accept4, __builtin_return_address(0), fd, peer, size, flags);
+  return accept_from(next_accept4, __builtin_return_address(0), fd, peer, size, flags);
 }

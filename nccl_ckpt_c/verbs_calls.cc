@@ -6,6 +6,13 @@
 
 #include "real.h"
 
+std::string cwsnap::beside_this_library(const char* file) {
+  static const char in_this_library = 0;
+  Dl_info self;
+  const std::string own = dladdr(&in_this_library, &self) ? self.dli_fname : "";
+  return own.substr(0, own.rfind('/') + 1) + file;
+}
+
 namespace cwsnap::verbs {
 namespace {
 
@@ -22,23 +29,36 @@ std::string call(const char* name) {
   return function && function(why, sizeof why - 1) ? std::string("RDMA devices: ") + why : "";
 }
 
+void* nccl_handle() {
+  Dl_info found;
+  const void* function = nccl_symbol("ncclGetUniqueId");
+  return function && dladdr(function, &found) ? dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD) : nullptr;
+}
+
+// Close it unless NCCL will use it: it hides libmlx5.so.
+void* open_library() { return dlopen(beside_this_library("libcwverbs.so").c_str(), RTLD_NOW | RTLD_LOCAL); }
+
 }  // namespace
 
-void offer() {
-  static const char in_this_library = 0;
-  Dl_info self, of_nccl;
-  const void* landmark = nccl_symbol("ncclGetUniqueId");
-  if (!landmark || !dladdr(landmark, &of_nccl) || !dladdr(&in_this_library, &self)) return;
-  [[maybe_unused]] static const bool chosen = [&] {
-    const std::string own = self.dli_fname, path = own.substr(0, own.rfind('/') + 1) + "libcwverbs.so";
-    void* nccl = dlopen(of_nccl.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
-    void* library = nccl ? dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL) : nullptr;
-    if (!library) return false;
-    const auto choose = reinterpret_cast<int (*)(void*)>(dlsym(library, "cw_verbs_choose"));
-    if (choose && choose(nccl)) return true;
-    dlclose(library);
-    return false;
-  }();
+std::string obstacle(NetPlugin net_plugin) {
+  void* nccl = nccl_handle();
+  void* library = nccl ? open_library() : nullptr;
+  if (!library) return "libcwverbs.so can't be loaded";
+  const auto ask = reinterpret_cast<const char* (*)(void*, bool)>(dlsym(library, "cw_verbs_obstacle"));
+  const char* found = ask ? ask(nccl, net_plugin == NetPlugin::counts) : "libcwverbs.so is of another release";
+  const std::string why = found ? found : "";
+  dlclose(library);
+  return why;
+}
+
+bool offer() {
+  void* nccl = nccl_handle();
+  void* library = nccl ? open_library() : nullptr;
+  if (!library) return false;
+  const auto choose = reinterpret_cast<int (*)(void*)>(dlsym(library, "cw_verbs_choose"));
+  if (choose && choose(nccl)) return true;
+  dlclose(library);
+  return false;
 }
 
 bool in_use() { return symbol("cw_verbs_down"); }

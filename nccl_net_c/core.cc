@@ -90,6 +90,10 @@ int init(abi::Logger logger) {
     ++users;
     return abi::kSuccess;
   } catch (const std::runtime_error& error) {
+    if (chosen_automatically) {  // after all ranks have agreed on it, so NCCL may use no other network
+      warn_always(std::string("the net plugin can't use RDMA any more: ") + error.what() + ". NCCL WILL FAIL.");
+      return abi::kSystemError;
+    }
     const bool required = !strcasecmp(text_variable("NCCL_NET").c_str(), "cwsnap");
     warn(std::string(error.what()) +
          (required ? "" : ". This job goes on without link failover, unless NCCL_NET=cwsnap forbids that"));

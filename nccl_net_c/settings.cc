@@ -57,7 +57,7 @@ Settings Settings::read() {
   const std::string transport = text_variable("CWSNAP_NET_TRANSPORT");
   if (!transport.empty() && transport != "tcp" && transport != "rdma")
     throw std::runtime_error("CWSNAP_NET_TRANSPORT='" + transport + "' is neither 'tcp' nor 'rdma'");
-  s.rdma = transport == "rdma";
+  s.rdma = transport.empty() ? chosen_automatically.load() : transport == "rdma";
   if (s.rdma) s.suspect_ms = kRdmaSuspect;
   s.interfaces = text_variable("CWSNAP_NET_IFNAME");
   if (s.interfaces.empty()) s.interfaces = text_variable("NCCL_SOCKET_IFNAME");
@@ -92,6 +92,7 @@ void set_logger(abi::Logger logger) {
 }
 
 void warn(const std::string& message) {
+  if (warnings_muted) return;
   if (abi::Logger logger = the_logger)
     logger(abi::kLogWarn, kShown, "cwsnap", 0, "NET/cwsnap: %s", message.c_str());
   else

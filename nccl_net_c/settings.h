@@ -1,6 +1,7 @@
 // Settings from the environment. docs/guides/network.md has the table for users.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <string>
@@ -28,11 +29,15 @@ struct Settings {
   static Settings read();
 };
 
+// Set once `--gpu` has chosen this plugin. RDMA is then the transport, unless CWSNAP_NET_TRANSPORT names one.
+inline std::atomic<bool> chosen_automatically{false};
+
 // Environment variables; empty or `usual` if unset. A number that is none, or out of range, throws std::runtime_error.
 std::string text_variable(const char* name);
 int64_t number_variable(const char* name, int64_t usual, int64_t least, int64_t most);
 
 // Messages go through NCCL's logger; until it is known, warnings go to stderr.
+inline thread_local bool warnings_muted = false;
 void set_logger(abi::Logger logger);
 void warn(const std::string& text);
 void info(const std::string& text);

@@ -53,7 +53,12 @@ def test_the_devices_of_a_container(engine, podman, tmp_path):
     agent, rdma = Agent(engine), "--device=/dev/null:/dev/infiniband/uverbs0"
     for job, options, devices, found in (
         ("whole", ["--gpu"], machine.podman_options(0), []),
-        ("mig", ["--gpu"], [*machine.podman_options(1), rdma], ["gpu-mig", "rdma-tcp"]),
+        (
+            "mig",
+            ["--gpu"],
+            [*machine.podman_options(1), rdma, "--env=NCCL_NET_PLUGIN=none"],
+            ["gpu-mig", "rdma-tcp"],
+        ),
         ("forgotten", [], [*machine.podman_options(0), rdma], ["gpu"]),
     ):
         box = agent.run(podman, job, ["true"], *options, options=devices)

@@ -19,8 +19,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from tests import real_nccl
 from tests.build import compile_c
-from tests.engine import Engine
+from tests.engine import Engine, eventually
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job, slow
+from tests.job_checks import OFTEN
 from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
 from tests.lab.test_nccl_torch import Training
@@ -54,6 +55,12 @@ __attribute__((constructor)) static void load(void) {
 }
 """
 """A plugin with only the table that NCCL 2.26 and 2.27 use. It has no `finalize`."""
+CHOICE = ("CWSNAP_NET_TRANSPORT", "NCCL_NET", "NCCL_NET_PLUGIN")
+"""The variables by which a user chooses the plugin."""
+
+
+def without_choice(variables: dict[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if name not in CHOICE}
 
 
 def connect(lab: Lab, folder: Path, link: str) -> tuple[Fabric, dict[str, str]]:
@@ -88,6 +95,9 @@ class RdmaNodes:
         self.fabric, variables = connect(self.lab, job.engine.folder, link)
         job.engine.environment |= variables
 
+    def leave_the_choice_to_us(self) -> None:
+        self.job.engine.environment = without_choice(self.job.engine.environment)
+
     def without_finalize(self) -> None:
         (source := self.job.engine.folder / "version10.c").write_text(_VERSION_10)
         options = ("-shared", "-fPIC", f'-DPLUGIN="{native.net_plugin()}"', "-ldl")
@@ -120,9 +130,12 @@ def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
 @pytest.mark.quick("rdma-snapshots")
 def test_take_restore_and_migrate(job: NcclJob, make_lab: MakeLab, link: str, finalizes: bool) -> None:
     nodes = RdmaNodes(job, make_lab, link=link)
-    if not finalizes:
+    if finalizes:
+        nodes.leave_the_choice_to_us()
+    else:
         nodes.without_finalize()
     job.start("1f1b", 1, "n1,n2")
+    assert sum("through our net plugin" in line for line in job.log()) == finalizes
     assert DEVICE_FILE in [one.target for one in procfs.descriptors(job.rank(0))]
     job.take()
     nodes.carry_the_job("n1", "n2")
@@ -175,6 +188,21 @@ def test_unfit_nodes_are_refused_before_anything_is_touched(job: NcclJob, make_l
 
 
 @pytest.mark.slow
+def test_a_node_whose_ports_are_down_puts_the_job_on_tcp(job: NcclJob, make_lab: MakeLab) -> None:
+    nodes = RdmaNodes(job, make_lab, nodes=4)
+    nodes.leave_the_choice_to_us()
+    nodes.fabric.set("n2/*", down=1)
+    job.engine.environment |= OFTEN
+    job.start("splits", 2, "n1,n2")
+    eventually("ps warns", lambda: "no RDMA port is active" in job.engine.ok("ps").err)
+    assert any("NCCL RUNS ON TCP" in line and "no RDMA port is active" in line for line in job.log())
+    assert "no RDMA port is active" in str(job.take())
+    job.restore("--nodes", "n4,n3")
+    assert not nodes.fabric.get("*", "writes_imm")
+    job.ends_well()
+
+
+@pytest.mark.slow
 def test_nccl_opens_devices_beside_the_plugin(job: NcclJob, make_lab: MakeLab) -> None:
     """It does that for its GPU-driven networking, unless NCCL_IB_DISABLE is set."""
     RdmaNodes(job, make_lab, nodes=2)
@@ -189,7 +217,7 @@ def test_nccl_opens_devices_beside_the_plugin(job: NcclJob, make_lab: MakeLab) -
 def test_torch_with_data_loader_workers(torch_job: Training) -> None:  # noqa: F811
     fabric, variables = connect(torch_job.lab, torch_job.engine.folder, "roce")
     variables["LD_LIBRARY_PATH"] += f":{torch_job.variables['LD_LIBRARY_PATH']}"
-    torch_job.variables |= variables
+    torch_job.variables |= without_choice(variables)
     torch_job.program += ("--workers", "1")
     torch_job.train("n1,n2", *torch_job.python("calls"), run=("--gpu", "--nproc-per-node", "1"))
     torch_job.take("--gpu")

@@ -34,7 +34,7 @@ ONE_NODE = ("n1", "n2", "n3")
 TWO_NODES = ("n1,n2", "n3,n1", "n1,n3", "n2,n3")
 """Where the job runs, in turn. Ranks get new addresses, each other's, and their own again."""
 WITHOUT_COMMUNICATOR = {
-    *("ncclGetErrorString", "ncclGetUniqueId", "ncclGetVersion", "ncclMemAlloc", "ncclMemFree"),
+    *("ncclGetErrorString", "ncclGetVersion", "ncclMemAlloc", "ncclMemFree"),
     *("ncclGetLsaMultimemDevicePointer", "ncclGetPeerDevicePointer"),  # of a window, which forbids takes
 }
 """These may go straight to NCCL."""

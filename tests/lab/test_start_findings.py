@@ -26,10 +26,10 @@ def test_every_node_is_asked_before_any_starts(
         monkeypatch.setenv(name, value)
     Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
     (device := tmp_path / "sys/class/infiniband_verbs/uverbs0").mkdir(parents=True)
-    given = engine.environment | {"SYSFS_PATH": str(tmp_path / "sys")}
+    given = engine.environment | {"SYSFS_PATH": str(tmp_path / "sys"), "NCCL_NET_PLUGIN": "none"}
     words = ("--job-id", "train", "--gpu", "--nodes", "n1,n2", "--", "sleep", "600")
     refused = engine.run("run", *words, env=given | {"CW_SNAPSHOT_STRICT_START": "1"})
-    assert (refused.code, "NCCL_NET=IB" in refused.err) == (3, True), refused.err
+    assert (refused.code, "leave NCCL_NET_PLUGIN unset" in refused.err) == (3, True), refused.err
     assert engine.store.cluster.names() == []
 
     assert "NCCL MAY RUN ON TCP" in engine.ok("resume-or-run", "--detach", *words, env=given).err

@@ -150,7 +150,9 @@ def nccl_builds(tmp_path_factory: pytest.TempPathFactory) -> Path:
     options = ["-shared", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     options += [f"-Wl,--version-script={SOURCES}/exports.map", "-pthread", "-ldl"]
     compile_cc(
-        sorted([*SOURCES.glob("*.cc"), *SOURCES.glob("driver/*.cc")]), folder / "libcwnccl.so", *options
+        sorted([*SOURCES.glob("*.cc"), *SOURCES.glob("driver/*.cc"), *SOURCES.glob("network/*.cc")]),
+        folder / "libcwnccl.so",
+        *options,
     )
     fake_nccl.build(folder / "fake")
     (folder / "hollow").mkdir()

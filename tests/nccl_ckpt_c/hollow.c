@@ -85,6 +85,7 @@ int ncclRedOpCreatePreMulSum(int *op) { return *op = 77, 0; }
 
 int ncclFromTheFuture(struct comm *comm) { return check(comm); }
 int ncclGetUniqueId(unique_id *id) { return 0; }
+const char *ncclGetErrorString(int error) { return "hollow"; }
 int ncclGroupStart(void) { return 0; }
 int ncclGroupEnd(void) { return 0; }
 int ncclGroupSimulateEnd(void) { return 0; }

@@ -56,6 +56,7 @@ def test_the_setting_refuses_before_anything_starts(engine: Engine, command: str
 @pytest.mark.slow  # tests/lab has the same on nodes
 def test_a_restore_looks_at_the_new_place(engine: Engine, tmp_path: Path) -> None:
     engine.environment |= fake_gpu.Machine(tmp_path / "gpus", 1).environment | {"SYSFS_PATH": str(tmp_path)}
+    engine.environment["NCCL_NET_PLUGIN"] = "none"
     words = ("resume-or-run", "--job-id", "llama", "--gpu", "--detach", "--json", *SLEEP)
     assert codes(engine.ok(*words).json) == []
     engine.ok("take", "llama", "--stop")
@@ -64,7 +65,7 @@ def test_a_restore_looks_at_the_new_place(engine: Engine, tmp_path: Path) -> Non
     assert (refused.code, refused.json["code"], engine.running()) == (3, "start-refused", [])
     resumed = engine.ok(*words)
     assert (bool(resumed.json["snapshot"]), codes(resumed.json)) == (True, ["rdma-tcp"])
-    assert "NCCL_NET=IB" in resumed.err
+    assert "leave NCCL_NET_PLUGIN unset" in resumed.err
     engine.ok("take", "llama", "--stop")
     device.rmdir()
     assert codes(engine.restore("latest:llama")) == engine.store.running("llama").start_findings == []

@@ -35,6 +35,8 @@ _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": 
 """The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
 status.
 """
+_OPTIONAL_FIELDS = {"why_no_rdma": str}
+"""The fields that still later versions have added, each by itself."""
 POLL_SECONDS = 0.01
 _LONGEST_POLL_SECONDS = 0.2
 
@@ -57,6 +59,7 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
     :raises ValueError: the answer is not a status of libcwnccl.so.
     """
     fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
+    fields = fields | {name: kind for name, kind in _OPTIONAL_FIELDS.items() if name in answer}
     with suppress(AttributeError, KeyError, TypeError):
         if (
             answer["version"] == 1

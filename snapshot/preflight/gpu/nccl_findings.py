@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus
-from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings
+from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings, network_findings
 from cw_snapshot.snapshot.preflight.job import socket_findings
 
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
@@ -72,7 +72,8 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
         return code in mine or (code == _CONNECTIONS and bool(statuses))
 
     refused = [_feature_refusal(s["pid"], str(name)) for s in statuses for name in s["refusals"]]
-    return [*refused, *beside, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
+    reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
+    return [*refused, *beside, *reported, *(one for one in findings if not goes(one))]
 
 
 def _feature_refusal(pid: int, feature: str) -> Finding:

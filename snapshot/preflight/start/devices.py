@@ -1,18 +1,18 @@
 """Checks that the way a job is started suits its devices. It warns if the job has GPUs but no `--gpu`, if
-`--gpu` may make NCCL use TCP although RDMA devices are there, and if our net plugin's RDMA transport is
-chosen but may not be used.
+the user's own choice of a network may make NCCL use TCP although RDMA devices are there, and if our net
+plugin's RDMA transport is chosen but may not be used.
 
-Whether NCCL may use InfiniBand is decided when it creates its first communicator
-(nccl_ckpt_c/verbs/choice.c), from the NCCL version that the job has loaded by then. So at the start we can
-only tell whether a fallback to TCP is possible. Setting NCCL_NET rules it out: NCCL then fails rather than
-use another transport (its plugin/net.cc).
+Where the user has chosen no network, the ranks keep RDMA by themselves and report a failure
+(nccl_ckpt_c/network/), so there is nothing to warn of at the start. With a choice, the result depends on the
+NCCL that the job will load. Setting NCCL_NET rules a fallback out: NCCL then fails rather than use another
+transport (its plugin/net.cc).
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,15 +28,11 @@ _OUR_VALUES = (NEEDED[_IB_DISABLE], "00")
 "00", which a process inherits from a job in which our library has turned InfiniBand on.
 """
 _OUR_PLUGIN = "cwsnap"
+_OUR_PLUGIN_VALUE = "CWSNAP_CHOSEN_NET_PLUGIN"
+"""Holds the value of NCCL_NET_PLUGIN that our library has set, in a process whose parent is a rank."""
 _TRANSPORT = "CWSNAP_NET_TRANSPORT"
 _USE_PLUGIN = f"NCCL_NET={_OUR_PLUGIN} NCCL_NET_PLUGIN=$(cw-snapshot network plugin-path)"
-_KEEP_RDMA = (
-    "install NCCL 2.30.7 or newer (`pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'`, or -cu12) and start "
-    f"the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`, or with any NCCL use `{_TRANSPORT}=rdma {_USE_PLUGIN}`"
-)
-"""The advice on how a job that is started with `--gpu` can keep using RDMA. docs/guides/gpu.md and
-nccl_ckpt_c/verbs/choice.c have the same text.
-"""
+_KEEP_RDMA = "unset, so that --gpu keeps InfiniBand and RoCE by itself"
 _NO_GPUS = ("", "-1", "NoDevFiles")
 """The values of CUDA_VISIBLE_DEVICES that mean no GPU. The last is Slurm's."""
 
@@ -108,17 +104,25 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
             Severity.WARNING,
             "NCCL may open RDMA devices without our verbs library, and then every take is refused",
             f"{device}, {chosen}={environment.get(chosen, '')}",
-            f"leave {_IB_DISABLE} unset, {_KEEP_RDMA}",
+            f"leave {chosen} {_KEEP_RDMA}",
         )
-    elif not net and off in _OUR_VALUES:
+    elif not net and off in _OUR_VALUES and (named := _plugin_variable(environment)):
         yield Finding(
             "rdma-tcp",
             Severity.WARNING,
-            "NCCL MAY RUN ON TCP beside RDMA devices, many times slower between nodes: --gpu turns "
-            "InfiniBand and RoCE off if NCCL is older than 2.30.7 (torch 2.13) or has a plugin (HPC-X)",
+            f"NCCL MAY RUN ON TCP beside RDMA devices, many times slower between nodes: with {named} set, "
+            "--gpu turns InfiniBand and RoCE off if NCCL is older than 2.30.7 (torch 2.13) or has a plugin",
             device,
-            f"{_KEEP_RDMA}; NCCL then fails rather than use TCP. To accept TCP, set `NCCL_NET=Socket`",
+            f"leave {named} {_KEEP_RDMA}. To accept TCP, set `NCCL_NET=Socket`",
         )
+
+
+def _plugin_variable(environment: Mapping[str, str]) -> str:
+    """Return the name of a variable by which the user has chosen a net plugin or its transport, or ""."""
+    plugin = environment.get("NCCL_NET_PLUGIN", "")
+    if plugin and plugin != environment.get(_OUR_PLUGIN_VALUE):
+        return "NCCL_NET_PLUGIN"
+    return _TRANSPORT if environment.get(_TRANSPORT) else ""
 
 
 def _rdma_device(start: StartFacts) -> str:

@@ -36,10 +36,12 @@ def test_rdma_devices(tmp_path: Path) -> None:
     assert codes(sysfs) == []
     (tmp_path / "class/infiniband_verbs/uverbs3").mkdir(parents=True)
     expected = {
-        "": ["rdma-tcp"],
+        "": [],
+        "CWSNAP_NET_TRANSPORT=tcp": ["rdma-tcp"],
+        "NCCL_NET_PLUGIN=none CWSNAP_CHOSEN_NET_PLUGIN=none": [],
         "NCCL_NET_PLUGIN=none": ["rdma-tcp"],
         "NCCL_NET_PLUGIN=/opt/cwsnap/libnccl-net.so": ["rdma-tcp"],
-        "NCCL_IB_DISABLE=00": ["rdma-tcp"],
+        "NCCL_IB_DISABLE=00": [],
         "NCCL_NET_PLUGIN=none NCCL_NET=IB": [],
         "NCCL_NET=Socket": [],
         "NCCL_IB_DISABLE=1": [],

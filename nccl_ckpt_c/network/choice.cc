@@ -1,0 +1,209 @@
+#include "choice.h"
+
+#include <unistd.h>
+
+#include <cstdio>
+#include <cstdlib>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <utility>
+
+#include "../real.h"
+#include "../verbs_calls.h"
+#include "host.h"
+#include "named_config.h"
+#include "variables.h"
+#include "vote.h"
+
+namespace cwsnap::network {
+namespace {
+
+using vote::Mark;
+using vote::Verdict;
+
+constexpr char kTcp[] = "Socket";
+
+// NCCL reads its variables once, so a process has one way to RDMA. Each communicator uses that or TCP.
+class Chooser {
+ public:
+  Chooser() {
+    REAL(ncclGetVersion)(&release_);
+    load_variables(release_);
+    automatic = left_to_us();
+    if (automatic)
+      plan_ = plan_for(release_);
+    else
+      verbs::offer();
+  }
+
+  bool automatic;
+
+  // Some ranks may do as they would without us, so this one does too.
+  const char* without_agreement() { return settle(false) == Way::plugin ? kTcp : nullptr; }
+
+  const char* choose(const vote::Electorate& all, int rank) {
+    if (all.ranks == 1) return within_host();
+    const Mark mark = all.mark();
+    if (mark == Mark::without_rdma) {
+      if (has_devices()) warn("the node that made the communicator's id has no RDMA device");
+      return settle(false) == Way::none ? nullptr : kTcp;
+    }
+    const Verdict hosts = mark == Mark::counts_ballots ? vote(all, host_number()) : Verdict::unknown;
+    if (hosts == Verdict::unknown) return after_failed_vote();
+    return hosts == Verdict::same ? within_host() : between_hosts(all, rank);
+  }
+
+ private:
+  static uint64_t host_number() {
+    char name[256] = "";
+    gethostname(name, sizeof name - 1);
+    const char* id = getenv("NCCL_HOSTID");
+    return std::hash<std::string_view>()(id ? id : name);
+  }
+
+  // A thread that has waited in vain once would do so for each communicator.
+  Verdict vote(const vote::Electorate& all, uint64_t value) {
+    if (!all.may_block && waited_in_vain_) return Verdict::unknown;
+    const Verdict verdict = all.vote(value);
+    if (!all.may_block && verdict == Verdict::unknown) waited_in_vain_ = true;
+    return verdict;
+  }
+
+  // It needs no port, and with our plugin its restore would need some. Later communicators may.
+  const char* within_host() { return settle(true) == Way::plugin ? kTcp : nullptr; }
+
+  const char* after_failed_vote() {
+    const char* name = without_agreement();
+    if (has_devices() && current_plan().way != Way::verbs)
+      warn("not all ranks took part in the choice: one runs without this release's --gpu, has chosen a network "
+           "itself, or came late to a grouped or non-blocking init");
+    return name;
+  }
+
+  const char* between_hosts(const vote::Electorate& all, int rank) {
+    const rdma::ProbeResult ports = probe_ports();
+    const Way way = settle(ports.links != 0);
+    const bool usable = ports.links && way != Way::none;
+    // The plugin pairs the ports of two nodes by their numbers.
+    const uint64_t count = way == Way::plugin ? ports.ports : 0;
+    const Verdict verdict = vote(all, usable ? count << 16 | ports.links << 8 | static_cast<int>(way) : 0);
+    if (verdict == Verdict::unknown) return after_failed_vote();
+    if (verdict == Verdict::same && usable) {
+      announce(ports, rank == 0);
+      return way == Way::plugin ? "cwsnap" : "IB";
+    }
+    const std::string cause = ports.links ? current_plan().why : ports.text;
+    if (verdict == Verdict::same) {
+      if (rank == 0) warn(cause);
+      return without_agreement();
+    }
+    if (!usable)
+      warn(cause);
+    else if (rank == 0)
+      warn("another node can't use RDMA, or has another NCCL or another number or kind of ports than " +
+           std::string(ports.text));
+    return kTcp;
+  }
+
+  // Anew for each communicator until one has used them: a restore may have moved the process meanwhile.
+  rdma::ProbeResult probe_ports() {
+    const std::lock_guard lock(mutex_);
+    if (ports_in_use_.links) return ports_in_use_;
+    if (plan_.way != Way::none) return probe(plan_.way);
+    rdma::ProbeResult none{};
+    plan_.why.copy(none.text, sizeof none.text - 1);
+    return none;
+  }
+
+  // Fixes the process's way before its first communicator. Unless `wanted`, NCCL keeps the plugin that it finds.
+  Way settle(bool wanted) {
+    const std::lock_guard lock(mutex_);
+    if (std::exchange(settled_, true) || plan_.way == Way::none) return plan_.way;
+    const bool needs_no_change = plan_.way == Way::verbs && verbs::obstacle(verbs::NetPlugin::counts).empty();
+    if (!wanted && !needs_no_change)
+      plan_ = {Way::none, "the first communicator of this process could not use RDMA"};
+    else if (!(needs_no_change ? verbs::offer() : prepare(plan_.way)))
+      plan_ = {Way::none, "a library of cw-snapshot can't be loaded"};
+    return plan_.way;
+  }
+
+  Plan current_plan() {
+    const std::lock_guard lock(mutex_);
+    return plan_;
+  }
+
+  // Only for the process's first communicator between hosts, or the first rank of each subgroup would repeat it.
+  void announce(const rdma::ProbeResult& ports, bool speaks) {
+    const std::lock_guard lock(mutex_);
+    if (std::exchange(ports_in_use_, ports).links || !speaks) return;
+    const char* links[] = {"", "InfiniBand", "RoCE", "InfiniBand and RoCE"};
+    const std::string how = plan_.way == Way::verbs
+                                ? "its own transport and our verbs library"
+                                : "our net plugin. Its own transport could not be taken: " + plan_.why;
+    dprintf(STDERR_FILENO, "cw-snapshot: NCCL %d.%d.%d uses %s (%s) through %s. See docs/guides/rdma.md.\n",
+            release_ / 10000, release_ / 100 % 100, release_ % 100, links[ports.links & 3], ports.text, how.c_str());
+  }
+
+  static void warn(const std::string& cause);
+
+  std::mutex mutex_;
+  int release_ = 0;
+  Plan plan_{Way::none, ""};
+  bool settled_ = false;
+  rdma::ProbeResult ports_in_use_{};
+  std::atomic<bool> waited_in_vain_{false};
+};
+
+std::atomic<const std::string*> first_cause;  // never freed, so that a status needs no lock
+
+// One write, so that ranks don't mix their lines. snapshot/preflight/gpu/network_findings.py has the same advice.
+void Chooser::warn(const std::string& cause) {
+  auto kept = std::make_unique<const std::string>(cause);
+  const std::string* none = nullptr;
+  if (!first_cause.compare_exchange_strong(none, kept.get())) return;
+  dprintf(STDERR_FILENO,
+          "cw-snapshot: WARNING: NCCL RUNS ON TCP (or on a plugin that it finds), many times slower between nodes "
+          "than RDMA: %s.\n"
+          "cw-snapshot: Fix: mend that and start the job again. To accept TCP: export NCCL_NET=Socket. See "
+          "docs/guides/rdma.md.\n",
+          kept.release()->c_str());
+}
+
+Chooser& chooser() {
+  static auto* const only = new Chooser;
+  return *only;
+}
+
+bool blocks(const ConfigStart& config) {
+  const char* forced = getenv("NCCL_COMM_BLOCKING");
+  return forced && *forced ? strtol(forced, nullptr, 0) : config.blocking;
+}
+
+}  // namespace
+
+const char* choose(const UniqueId* ids, int id_count, int size, int rank, const void* config, bool in_group) {
+  if (!chooser().automatic) return nullptr;
+  const ConfigStart start = ConfigStart::of(config);
+  // A call that NCCL will refuse must not wait for others first.
+  if (start.net_name || !start.valid() || rank < 0 || rank >= size) return chooser().without_agreement();
+  return chooser().choose({ids, id_count, size, !in_group && blocks(start)}, rank);
+}
+
+const char* choose_alone() { return chooser().automatic ? chooser().without_agreement() : nullptr; }
+
+std::string why_no_rdma() { return first_cause ? *first_cause.load() : ""; }
+
+}  // namespace cwsnap::network
+
+namespace cwsnap {
+
+CW_EXPORT Result ncclGetUniqueId(UniqueId* id) {
+  const Result result = REAL(ncclGetUniqueId)(id);
+  // NCCL has read its configuration files by now. With NCCL_COMM_ID each rank makes the id, and all must be equal.
+  if (result || !id || inside_nccl || getenv("NCCL_COMM_ID") || !network::left_to_us()) return result;
+  vote::mark(*id, network::has_devices() ? vote::Mark::counts_ballots : vote::Mark::without_rdma);
+  return result;
+}
+
+}  // namespace cwsnap

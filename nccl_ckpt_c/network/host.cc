@@ -1,0 +1,95 @@
+#include "host.h"
+
+#include <dlfcn.h>
+#include <glob.h>
+#include <unistd.h>
+
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <vector>
+
+#include "../verbs_calls.h"
+#include "variables.h"
+
+namespace cwsnap::network {
+namespace {
+
+constexpr int kNamesNetworks = 21800;  // in the configuration of a communicator and of a split
+// The verbs library depends on what NCCL remembers of a port, which changes between releases and shows only at a
+// restore elsewhere. The plugin has a stable interface. Raise this when tests/verbs/test_newest_nccl.py passes.
+constexpr int kFirstUntested = 23300;
+constexpr char kPluginFile[] = "libnccl-net-cwsnap.so";
+
+std::vector<std::string> in_sysfs(const char* pattern) {
+  const char* sysfs = getenv("SYSFS_PATH");  // as in libibverbs
+  glob_t found{};
+  glob((std::string(sysfs ? sysfs : "/sys") + pattern).c_str(), 0, nullptr, &found);
+  const std::vector<std::string> paths(found.gl_pathv, found.gl_pathv + found.gl_pathc);
+  globfree(&found);
+  return paths;
+}
+
+// Such a host may have InfiniBand ports too, which only manage its NVLink switches.
+bool has_other_kind_of_port() {
+  for (const std::string& path : in_sysfs("/class/infiniband/*/ports/*/link_layer")) {
+    FILE* file = fopen(path.c_str(), "re");
+    if (!file) continue;
+    char link[32] = "";
+    const bool known = fscanf(file, "%31s", link) == 1;
+    fclose(file);
+    if (known && strcmp(link, "InfiniBand") && strcmp(link, "Ethernet")) return true;
+  }
+  return false;
+}
+
+void* plugin_symbol(const char* name) {
+  void* library = dlopen(beside_this_library(kPluginFile).c_str(), RTLD_NOW | RTLD_LOCAL);
+  return library ? dlsym(library, name) : nullptr;
+}
+
+}  // namespace
+
+bool has_devices() {
+  // A container's /sys shows the node's devices.
+  if (!getenv("SYSFS_PATH") && access("/dev/infiniband", F_OK)) return false;
+  return !in_sysfs("/class/infiniband_verbs/uverbs*").empty();
+}
+
+Plan plan_for(int release) {
+  if (!has_devices()) return {Way::none, "the job has no RDMA device on this node"};
+  if (has_other_kind_of_port())
+    return {Way::none, "this node has ports that are neither InfiniBand nor RoCE, such as EFA, and no take can "
+                       "close those"};
+  if (release < kNamesNetworks) return {Way::none, "this NCCL is older than 2.18"};
+  std::string obstacle = verbs::obstacle(verbs::NetPlugin::ignored);
+  if (obstacle.empty() && release >= kFirstUntested) obstacle = "our verbs library is tested up to NCCL 2.32";
+  if (obstacle.empty()) return {Way::verbs, ""};
+  const char* references = getenv("NCCL_NET_PLUGIN_REF_COUNT");
+  if (!references || strtol(references, nullptr, 0) <= 0)
+    return {Way::none, "without NCCL_NET_PLUGIN_REF_COUNT=1, NCCL may forget our net plugin in a take"};
+  return {Way::plugin, obstacle};
+}
+
+rdma::ProbeResult probe(Way way) {
+  rdma::ProbeResult result{};
+  if (const auto function = reinterpret_cast<decltype(&cw_net_probe)>(plugin_symbol("cw_net_probe")))
+    function(way == Way::plugin, &result);
+  else
+    snprintf(result.text, sizeof result.text, "%s can't be loaded", beside_this_library(kPluginFile).c_str());
+  return result;
+}
+
+bool prepare(Way way) {
+  if (way == Way::verbs) {
+    set_net_plugin("none");
+    return verbs::offer();
+  }
+  const auto choose_rdma = reinterpret_cast<decltype(&cw_net_choose_rdma)>(plugin_symbol("cw_net_choose_rdma"));
+  if (!choose_rdma) return false;
+  choose_rdma();
+  set_net_plugin("cwsnap");  // no path, which some releases don't take: the loaded plugin has the soname
+  return true;
+}
+
+}  // namespace cwsnap::network

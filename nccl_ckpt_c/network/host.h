@@ -1,0 +1,34 @@
+// What this host and this NCCL allow: whether there are RDMA ports, and which way to them can be taken.
+#pragma once
+
+#include <string>
+
+#include "../../nccl_net_c/rdma/probe.h"
+
+namespace cwsnap::network {
+
+enum class Way : unsigned char {
+  none,
+  verbs,   // NCCL's own transport, through libcwverbs.so
+  plugin,  // our net plugin
+};
+
+struct Plan {
+  Way way;
+  std::string why;  // not the way before it: for `plugin` why not `verbs`, for `none` why neither
+};
+
+// Whether the job has been given RDMA devices. It opens none.
+bool has_devices();
+
+// The best way for the loaded NCCL, whose release is numbered as by ncclGetVersion. It opens no device.
+Plan plan_for(int release);
+
+// Tries the ports for that way.
+rdma::ProbeResult probe(Way);
+
+// Makes NCCL load what that way needs, instead of a plugin that it would find by itself. Only before NCCL's first
+// communicator. Returns whether it could.
+bool prepare(Way);
+
+}  // namespace cwsnap::network

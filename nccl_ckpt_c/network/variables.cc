@@ -1,0 +1,79 @@
+#include "variables.h"
+
+#include <pwd.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <string>
+
+namespace cwsnap::network {
+namespace {
+
+// Values of NCCL_IB_DISABLE that are ours (snapshot/gpu/environment.py, verbs/choice.c).
+constexpr char kOurOff[] = "01";
+constexpr char kOurOn[] = "00";
+constexpr char kOurPluginValue[] = "CWSNAP_CHOSEN_NET_PLUGIN";
+constexpr int kTrustsHome = 23003;  // older releases look the user up (NCCL's misc/param.cc)
+
+std::atomic<bool> turned_off_in_file;  // our NCCL_IB_DISABLE hides the file's
+
+std::string variable(const char* name) {
+  const char* value = getenv(name);
+  return value ? value : "";
+}
+
+bool started_by_us() { return variable("NCCL_IB_DISABLE") == kOurOff || variable("NCCL_IB_DISABLE") == kOurOn; }
+
+std::string users_file(int release) {
+  if (const std::string named = variable("NCCL_CONF_FILE"); !named.empty()) return named;
+  if (release >= kTrustsHome) return variable("HOME") + "/.nccl.conf";
+  const passwd* user = getpwuid(getuid());
+  return user ? user->pw_dir + std::string("/.nccl.conf") : "";
+}
+
+void load_file(const std::string& path) {
+  FILE* file = fopen(path.c_str(), "re");
+  if (!file) return;
+  char* line = nullptr;
+  for (size_t size = 0; getline(&line, &size, file) > 0;) {
+    line[strcspn(line, "\n")] = 0;
+    char* value = strchr(line, '=');
+    if (*line == '#' || !value) continue;
+    *value++ = 0;
+    setenv(line, value, 0);
+    // A site's 0 is NCCL's default, and has never kept `--gpu` from turning InfiniBand off.
+    if (!strcmp(line, "NCCL_IB_DISABLE") && strtol(value, nullptr, 0)) turned_off_in_file = true;
+  }
+  free(line);
+  fclose(file);
+}
+
+bool plugin_is_ours() {
+  return getenv(kOurPluginValue) && variable(kOurPluginValue) == variable("NCCL_NET_PLUGIN");
+}
+
+}  // namespace
+
+void load_variables(int release) {
+  if (plugin_is_ours()) unsetenv("NCCL_NET_PLUGIN");
+  if (!started_by_us()) return;
+  if (variable("NCCL_IB_DISABLE") == kOurOn) setenv("NCCL_IB_DISABLE", kOurOff, 1);
+  load_file(users_file(release));
+  load_file("/etc/nccl.conf");
+}
+
+bool left_to_us() {
+  const bool names_plugin = !variable("NCCL_NET_PLUGIN").empty() && !plugin_is_ours();
+  return started_by_us() && !turned_off_in_file && !names_plugin && variable("NCCL_NET").empty() &&
+         variable("CWSNAP_NET_TRANSPORT").empty();
+}
+
+void set_net_plugin(const char* name) {
+  setenv(kOurPluginValue, name, 1);
+  setenv("NCCL_NET_PLUGIN", name, 1);
+}
+
+}  // namespace cwsnap::network

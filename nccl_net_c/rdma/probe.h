@@ -1,0 +1,24 @@
+// What libcwnccl.so calls in the plugin to choose a job's network (nccl_ckpt_c/network/).
+#pragma once
+
+#include <cstdint>
+
+namespace cwsnap::rdma {
+
+enum Link : uint32_t { kInfiniBand = 1, kRoce = 2 };
+
+struct ProbeResult {
+  uint32_t links;  // those of the active ports; 0 if RDMA can't be used
+  uint32_t ports;  // also those that are down
+  char text[600];  // the names of the active ports, or why RDMA can't be used
+};
+
+}  // namespace cwsnap::rdma
+
+extern "C" {
+// Opens this host's RDMA ports, and closes them again. For NCCL's own transport an active port is enough. For the
+// plugin, its settings must be valid and every active port must be usable.
+__attribute__((visibility("default"))) void cw_net_probe(bool for_plugin, cwsnap::rdma::ProbeResult* result);
+// Makes RDMA the plugin's transport in this process. No variable says so, which child processes would inherit.
+__attribute__((visibility("default"))) void cw_net_choose_rdma();
+}

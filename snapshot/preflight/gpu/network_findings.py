@@ -1,0 +1,24 @@
+"""Reports a GPU job whose NCCL got no RDMA although its node has RDMA devices (nccl_ckpt_c/network/)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus
+
+_LONGEST_CAUSE = 600
+
+
+def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
+    """Yield a warning for each cause that the ranks report. The ranks of a node mostly have the same."""
+    pids = {status.get("why_no_rdma", "")[:_LONGEST_CAUSE]: status["pid"] for status in reversed(statuses)}
+    for cause, pid in pids.items():
+        if cause:
+            yield Finding(
+                "rdma-tcp",
+                Severity.WARNING,
+                "NCCL RUNS ON TCP (or on a plugin that it finds), many times slower between nodes than RDMA",
+                f"pid {pid}: {cause}",
+                "mend that and start the job again; to accept TCP, start it with `NCCL_NET=Socket`",
+            )

@@ -1,0 +1,300 @@
+"""Under `--gpu` and with no variable of the user's, all ranks of a communicator choose the same network.
+
+NCCL, our libraries and the vote are real. CUDA and libibverbs are stand-ins.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
+from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from tests import fake_nccl, real_nccl
+from tests.build import compile_c
+from tests.nccl_ckpt_c.conftest import Rank, each, take, until
+from tests.rdma_fabric import Fabric, Nic
+
+WARNING = "WARNING: NCCL RUNS ON TCP"
+NEW_ID = "call('GetUniqueId', byref(made := UniqueId())) or list(bytes(made))"
+UNNAMED = "config(1, 0x8000000080000000, 0)"
+"""A configuration like torch's, which names no network."""
+_FOREIGN_PLUGIN = """#include <stdio.h>
+static int init(void) { return fputs("foreign plugin\\n", stderr), 2; }
+void *ncclNetPlugin_v11[22] = {"foreign", init};
+"""
+
+
+def nics(count: int = 2, link: str = "ib") -> list[Nic]:
+    return [Nic(f"mlx5_{rail}", rail, link=link) for rail in range(count)]
+
+
+class Hosts:
+    """Starts ranks as `run --gpu` does, on the hosts of a fabric."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.ranks: list[Rank] = []
+        hosts = {"a": nics(), "b": nics(), "c": nics(), "fewer": nics(1), "roce": nics(link="roce")}
+        self.fabric = Fabric(folder / "fabric", hosts)
+        self.libraries = real_nccl.libraries()[0].parent if real_nccl.there() else folder
+        (folder / "nccl.conf").touch()
+
+    def start(self, host: str, *, preloaded: bool = True, **variables: str) -> Rank:
+        environment = {**NEEDED, **real_nccl.VARIABLES, **self.fabric.env(host)}
+        environment |= {
+            "FAKE_NCCL_SHM_TAG": real_nccl.SHM_TAG,
+            "LD_LIBRARY_PATH": f"{self.libraries}:{self.fabric.folder}/lib:{self.folder}",
+            "NCCL_CONF_FILE": str(self.folder / "nccl.conf"),
+            "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", ""),
+            "NCCL_DEBUG_FILE": "/dev/stderr",
+            "NCCL_HOSTID": host,
+            "NCCL_SOCKET_IFNAME": "lo",
+            "SYSFS_PATH": str(self.fabric.sysfs(host)),
+        }
+        environment = with_libraries(environment) if preloaded else environment
+        environment["VLLM_NCCL_SO_PATH"] = "libnccl.so.2"  # the library in which the rank looks calls up
+        rank = Rank(environment | variables, self.folder / "log")
+        rank.begin(f"cuda.cuCtxSetCurrent(c_void_p({len(self.ranks) % 2 + 1}))")
+        self.ranks.append(rank)
+        assert rank.value() == 0
+        return rank
+
+    def said(self) -> list[str]:
+        return (self.folder / "log").read_text().splitlines()
+
+    def warnings(self) -> list[str]:
+        return [line for line in self.said() if WARNING in line]
+
+    def uses_rdma(self, ranks: Sequence[Rank], comm: str = "world") -> bool:
+        """Make a right sum, and return whether it went over the fabric."""
+        before = self.fabric.get("*", "writes_imm")
+        assert each(ranks, f"total({comm}, me + 1)") == [sum(range(len(ranks) + 1))] * len(ranks)
+        return self.fabric.get("*", "writes_imm") > before
+
+    def add_foreign_plugin(self) -> None:
+        """As HPC-X's, NCCL finds it without a variable."""
+        (source := self.folder / "foreign.c").write_text(_FOREIGN_PLUGIN)
+        compile_c([source], self.folder / "libnccl-net.so", "-shared", "-fPIC")
+
+
+def join(ranks: Sequence[Rank], name: str = "world", config: str = "None") -> None:
+    each(ranks, f"{name} = init(bytes({ranks[0](NEW_ID)}), me, {len(ranks)}, {config}); 0")
+    until(lambda: not any(each(ranks, f"ask('CommGetAsyncError', {name})")))
+
+
+def split(ranks: Sequence[Rank], config: str) -> None:
+    assert not any(each(ranks, f"call('CommSplit', world, 0, me, byref(child := c_void_p()), {config})"))
+
+
+def causes(rank: Rank) -> list[str]:
+    """The evidence of the findings that a take's preflight, and so `ps`, has for this rank."""
+    found = nccl_findings.before_teardown([], [{**rank.tell(), "pid": rank.process.pid}])
+    return [one.evidence for one in found if one.code == "rdma-tcp"]
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    made = Hosts(tmp_path)
+    yield made
+    for rank in made.ranks:
+        with rank.process:
+            rank.process.kill()
+    print(*made.said(), sep="\n")
+    assert not made.fabric.violations()
+
+
+@real_nccl.needed
+@pytest.mark.quick("rdma-by-itself")
+def test_an_old_nccl_gets_our_plugin_instead_of_the_images(hosts: Hosts) -> None:
+    hosts.add_foreign_plugin()
+    ranks = [hosts.start("a"), hosts.start("b")]
+    join(ranks)
+    join(ranks, "second", "config(0)")
+    split(ranks, UNNAMED)
+    assert [hosts.uses_rdma(ranks, comm) for comm in ("world", "child")] == [True, True]
+    take(ranks)
+    assert [hosts.uses_rdma(ranks, comm) for comm in ("world", "child")] == [True, True]
+    [line] = hosts.said()
+    assert "NCCL 2.29.7 uses InfiniBand (mlx5_0, mlx5_1) through our net plugin" in line
+    assert causes(ranks[0]) == causes(ranks[1]) == []
+
+
+@real_nccl.needed
+@pytest.mark.parametrize(
+    ("host", "fault", "variables", "cause"),
+    [
+        ("b", {"down": 1}, {}, "no RDMA port is active"),
+        ("b", {"fail_open": -1}, {}, "can't be opened"),
+        ("b", {"fail_reg": -1}, {}, "mlx5_0 can't register memory"),
+        ("b", {}, {"NCCL_IB_SUBNET_AWARE_ROUTING": "1"}, "NCCL_IB_SUBNET_AWARE_ROUTING=1 chooses a path"),
+        ("b", {}, {"NCCL_NET_PLUGIN_REF_COUNT": "0"}, "NCCL_NET_PLUGIN_REF_COUNT=1"),
+        ("without", {}, {}, "no RDMA device on this node"),
+        ("fewer", {}, {}, ""),
+        ("roce", {}, {}, ""),
+    ],
+)
+def test_one_unfit_node_puts_all_on_tcp(
+    hosts: Hosts, host: str, fault: dict[str, int], variables: dict[str, str], cause: str
+) -> None:
+    hosts.fabric.set("b/*", **fault)
+    ranks = [hosts.start("a"), hosts.start(host, **variables)]
+    join(ranks)
+    split(ranks, UNNAMED)
+    assert not hosts.uses_rdma(ranks)
+    assert not hosts.uses_rdma(ranks, "child")
+    assert "another node can't use RDMA" in causes(ranks[0])[0]
+    assert [cause in one for one in causes(ranks[1])] == [True] * bool(cause)
+    assert len(hosts.warnings()) == 1 + bool(cause)
+
+
+@real_nccl.needed
+def test_tcp_stays_after_a_take_and_fit_nodes_get_rdma_among_themselves(hosts: Hosts) -> None:
+    ranks = [hosts.start("a"), hosts.start("b"), hosts.start("without")]
+    join(ranks)
+    join(ranks[:2], "pair")
+    take(ranks)
+    assert (hosts.uses_rdma(ranks), hosts.uses_rdma(ranks[:2], "pair")) == (False, True)
+
+
+@real_nccl.needed
+def test_a_root_without_rdma(hosts: Hosts) -> None:
+    ranks = [hosts.start("without"), hosts.start("a")]
+    join(ranks)
+    assert not hosts.uses_rdma(ranks)
+    assert (causes(ranks[0]), "has no RDMA device" in causes(ranks[1])[0]) == ([], True)
+
+
+@real_nccl.needed
+def test_one_dead_port_is_no_reason_for_tcp(hosts: Hosts) -> None:
+    hosts.fabric.set("b/mlx5_0", down=1)
+    ranks = [hosts.start("a"), hosts.start("b")]
+    join(ranks)
+    assert hosts.uses_rdma(ranks)
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("why", ["EFA", "nccl.conf"])
+def test_where_no_node_is_fit_the_images_plugin_stays(hosts: Hosts, why: str) -> None:
+    hosts.add_foreign_plugin()
+    if why == "EFA":
+        for host in "ab":
+            (hosts.fabric.sysfs(host) / "class/infiniband/mlx5_1/ports/1/link_layer").write_text("Unknown\n")
+    else:
+        (hosts.folder / "nccl.conf").write_text("NCCL_IB_RAIL_POLICY=CX9\n")
+    ranks = [hosts.start("a"), hosts.start("b")]
+    join(ranks)
+    assert not hosts.uses_rdma(ranks)
+    assert hosts.said().count("foreign plugin") == 2
+    [warning] = hosts.warnings()
+    assert ("EFA" if why == "EFA" else "NCCL_IB_RAIL_POLICY") in warning
+
+
+@real_nccl.needed
+def test_one_host_opens_no_port_until_a_communicator_leaves_it(hosts: Hosts) -> None:
+    ranks = [hosts.start("a"), hosts.start("a")]
+    join(ranks)
+    assert (hosts.uses_rdma(ranks), hosts.fabric.calls(), hosts.said()) == (False, [], [])
+    assert plugin_control.rdma_rails(ranks[0].process.pid) is None, "or a restore would ask for ports"
+    apart = [ranks[0], hosts.start("b")]
+    join(apart, "apart")
+    assert hosts.uses_rdma(apart, "apart")
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("outsider", [0, 1])
+def test_a_rank_without_our_library_ends_the_vote(hosts: Hosts, outsider: int) -> None:
+    ranks = [hosts.start(host, preloaded=number != outsider) for number, host in enumerate("ab")]
+    join(ranks)
+    assert not hosts.uses_rdma(ranks)
+    assert "not all ranks took part" in causes(ranks[1 - outsider])[0]
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("outsider", [False, True])
+def test_several_roots(hosts: Hosts, outsider: bool) -> None:
+    """The last rank goes only to the second root, and the first counts the ballots."""
+    ranks = [hosts.start(host) for host in "aab"] + [hosts.start("b", preloaded=not outsider)]
+    ids = ranks[0](NEW_ID) + ranks[2](NEW_ID)
+    arguments = f"byref(world := c_void_p()), 4, me, 2, bytes({ids}), {UNNAMED}"
+    assert not any(each(ranks, f"call('CommInitRankScalable', {arguments})"))
+    assert hosts.uses_rdma(ranks) != outsider
+
+
+@real_nccl.needed
+def test_connections_of_strangers_do_not_count(hosts: Hosts) -> None:
+    ranks = [hosts.start("a"), hosts.start("b")]
+    unique = bytes(ranks[0](NEW_ID))
+    root = ("127.0.0.1", int.from_bytes(unique[10:12], "big"))
+    with socket.create_connection(root) as other_job:
+        other_job.sendall(b"cwvote01" + struct.pack("QQq", 4711, 0, 2))
+        assert other_job.recv(1) == b""
+    each(ranks, f"world = init(bytes({list(unique)}), me, 2); 0")
+    assert hosts.uses_rdma(ranks)
+
+
+@real_nccl.needed
+@pytest.mark.slow
+def test_one_thread_that_starts_two_ranks_does_not_wait_for_ever(hosts: Hosts) -> None:
+    rank = hosts.start("a")
+    start = "(cuda.cuCtxSetCurrent(c_void_p(number + 1)), init(unique, number, 2))"
+    both = f"call('GroupStart'), [{start} for number in (0, 1)] and call('GroupEnd')"
+    assert rank(f"unique = bytes({rank(NEW_ID)}); {both}") == (0, 0)
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("where", ["script", "nccl.conf"])
+def test_the_users_choice_stays(hosts: Hosts, where: str) -> None:
+    ranks = [hosts.start("a"), hosts.start("b")]
+    if where == "script":
+        each(ranks, "os.environ['NCCL_NET'] = 'Socket'; 0")
+    else:
+        (hosts.folder / "nccl.conf").write_text("NCCL_IB_DISABLE=1\n")
+    join(ranks)
+    assert (hosts.uses_rdma(ranks), hosts.fabric.calls(), hosts.said()) == (False, [], [])
+
+
+@real_nccl.needed
+def test_a_child_process_chooses_anew(hosts: Hosts) -> None:
+    first = [hosts.start("a"), hosts.start("b")]
+    join(first)
+    lines = first[0]("os.popen('env').read()").splitlines()
+    inherited = dict(line.split("=", 1) for line in lines if "NET" in line.partition("=")[0])
+    assert inherited["NCCL_NET_PLUGIN"] == "cwsnap"
+    ranks = [hosts.start("a", **inherited), hosts.start("b")]
+    join(ranks)
+    assert hosts.uses_rdma(ranks)
+
+
+def test_a_new_nccl_keeps_its_own_transport(hosts: Hosts, tmp_path: Path) -> None:
+    """On our stand-in for NCCL 2.30.7. test_newest_nccl.py has the real transport."""
+    hosts.libraries = fake_nccl.build(tmp_path / "fake")["nccl"].parent
+    hosts.add_foreign_plugin()
+    ranks = [hosts.start(host, FAKE_NCCL_NET="") for host in "ab"]
+    join(ranks)
+    [line] = hosts.said()
+    assert "NCCL 2.30.7 uses InfiniBand (mlx5_0, mlx5_1) through its own transport" in line
+    assert all(rank.tell()["verbs"] for rank in ranks)
+    assert "NCCL_NET_PLUGIN=none" in ranks[1]("os.popen('env').read()").split()
+
+
+@pytest.mark.parametrize(
+    ("text", "why"), [(b"ibv_from_future", "asks for ibv_from_future"), (b"other", "tested up to NCCL")]
+)
+def test_an_nccl_of_the_future_gets_our_plugin(hosts: Hosts, tmp_path: Path, text: bytes, why: str) -> None:
+    built = fake_nccl.build(tmp_path / "fake")["nccl"]
+    hosts.libraries = built.parent
+    unused = b"FAKE_NCCL_POLL_MS"
+    built.write_bytes(built.read_bytes().replace(unused, text.ljust(len(unused), b"\0")))
+    ranks = [hosts.start(host, FAKE_NCCL_NET="", FAKE_NCCL_VERSION="24001") for host in "ab"]
+    join(ranks)
+    [line] = hosts.said()
+    assert "through our net plugin" in line
+    assert why in line
+    assert not any(rank.tell()["verbs"] for rank in ranks)
