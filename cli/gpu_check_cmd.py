@@ -46,6 +46,9 @@ def _existing(option: str, path: Path | None) -> Path | None:
     help="The Python of your jobs, from 3.9 on. Its torch, NCCL and wandb are used if it has them (python3).",
 )
 @click.option("--nccl", type=GivenPath(), help="libnccl.so.2 (that Python's, or the system's).")
+@click.option(
+    "--libcuda", type=GivenPath(), help="The folder with an image's libcuda (/usr/local/cuda/compat)."
+)
 @click.option("--nodes", type=NodeNames(), help="Also check these nodes. Needs a --work that they share.")
 @click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (/var/tmp).")
 @click.option(
@@ -59,6 +62,7 @@ def gpu_check_command(
     only: tuple[str, ...],
     python: str,
     nccl: Path | None,
+    libcuda: Path | None,
     nodes: list[str] | None,
     work: Path | None,
     limit: float,
@@ -95,6 +99,7 @@ def gpu_check_command(
         only=only,
         python=python,
         nccl=_existing("--nccl", nccl),
+        libcuda=_existing("--libcuda", libcuda),
         work=_existing("--work", work),
         nodes=nodes or (),
         cluster=context.settings.cluster and absolute(context.settings.cluster),

@@ -54,6 +54,7 @@ def parse() -> GpuCheckOptions:
         help="a Python from 3.9 on, whose torch and NCCL are used if it has any",
     )
     add("--nccl", type=existing, metavar="FILE", help="libnccl.so.2; default: that Python's, or the system's")
+    add("--libcuda", type=existing, metavar="DIR", help="an image's libcuda; default: /usr/local/cuda/compat")
     add("--work", type=existing, metavar="DIR", help="where temporary snapshots go; default: /var/tmp")
     add(
         "--nodes", type=lambda text: text.split(","), default=[], metavar="A,B", help="also check these nodes"

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.gpu_check import parts
 from cw_snapshot.coordinator.gpu_check.questions import Facts
 from cw_snapshot.coordinator.gpu_check.trainings import Training, Trainings
 from cw_snapshot.coordinator.gpu_check.verdicts import Verdicts
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 OUR_PYTHON = (sys.executable, "-I", "-B")
@@ -43,6 +44,7 @@ class GpuCheckOptions:
     cluster: Path | None
     limit: float
     """Seconds for each step."""
+    libcuda: Path | None = None
     copy: Path | None = None
     """Where check.json goes besides the archive."""
 
@@ -75,8 +77,8 @@ class Ladders:
         self.options = options
         self.jobs = jobs
         self._verdicts = verdicts
-        self.idle: Mapping[str, int] = {}
-        """Bytes in use on each GPU before anything was done."""
+        self.gpus: Sequence[GpuDevice] = ()
+        """As they were before anything was done."""
         self.mib = 64
         """GPU memory of the largest job; a rank of any other has an eighth."""
         self.nccl = str(
@@ -98,9 +100,14 @@ class Ladders:
         )
 
     @property
+    def idle(self) -> Mapping[str, int]:
+        """The bytes in use on each GPU without the check's jobs."""
+        return {gpu.uuid: gpu.used for gpu in self.gpus}
+
+    @property
     def gpu_count(self) -> int:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-        return len(visible.split(",")) if visible else len(self.idle)
+        return len(visible.split(",")) if visible else len(self.gpus)
 
     def job(self, *options: str | Path) -> list[str | Path]:
         """Return the command of a small job that needs only the driver."""

@@ -45,10 +45,27 @@ QUESTIONS = {
     "torch": GpuQuestion("stacks", "torch on one GPU", _NO_TAKES),
     "checkpoint": GpuQuestion("options", "checkpoints of GPU tensors", "save with torch's own writer"),
     "gpus": GpuQuestion("takes", "NCCL on all GPUs", f"on several GPUs, {_NO_TAKES}"),
+    "torchrun": GpuQuestion("stacks", "torchrun", "start the ranks with `run --nproc-per-node` instead"),
+    "torch-nccl": GpuQuestion("stacks", "torch with NCCL", f"on several GPUs, {_NO_TAKES}"),
+    "monitor": GpuQuestion(
+        "stacks",
+        "monitors of GPUs, such as wandb's",
+        "turn them off; for wandb, set WANDB_X_DISABLE_STATS=true",
+    ),
+    "expandable": GpuQuestion("stacks", "expandable segments", "leave torch's `expandable_segments` off"),
+    "graph": GpuQuestion("stacks", "CUDA graphs without NCCL calls", "turn your framework's CUDA graphs off"),
     "same-step": GpuQuestion("options", "recovery at the same step", "start jobs without `--same-step`"),
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
+    # Nobody reports how the driver bears the last three, or it is reported to fail. A hang costs least here.
+    "other-gpu": GpuQuestion("takes", "a restore onto another GPU", "restore jobs only on the GPUs they had"),
+    "libcuda": GpuQuestion(
+        "stacks", "containers with their own libcuda", "use images whose CUDA is no newer than the driver's"
+    ),
+    "shared": GpuQuestion(
+        "stacks", "shared GPU memory is refused", "take no job that shares GPU memory outside NCCL"
+    ),
     AFTER: GpuQuestion(
         "machine", "nothing is left behind", "see `nvidia-smi`, and restart the node before it gets jobs"
     ),

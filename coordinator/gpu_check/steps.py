@@ -236,7 +236,7 @@ class DriverSteps:
         facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
-        self._ladders.idle = {gpu.uuid: gpu.used for gpu in gpus}
+        self._ladders.gpus = gpus
         host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         self._ladders.mib = facts["mib"] = (
             min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20

@@ -10,8 +10,8 @@ import shutil
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -62,6 +62,7 @@ class Trainings:
         self._current: Training | None = None
         self._id = self._snapshot = ""
         self._sound = False
+        self._prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
         self._environment = {
             "NCCL_DEBUG": "INFO",
@@ -75,7 +76,7 @@ class Trainings:
         """Run cw-snapshot with `--json`, and record what it says."""
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
-        line = [*CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
+        line = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
         done = subprocess.run(
             line, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
         )
@@ -87,6 +88,20 @@ class Trainings:
             raise kind(f"{words[0]}: {done.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
         document: Facts = json.loads(done.stdout or "{}")
         return document
+
+    @contextmanager
+    def behind(self, prefix: Sequence[str]) -> Iterator[None]:
+        """In this block, command lines begin with these words."""
+        self._prefix = prefix
+        try:
+            yield
+        finally:
+            self._prefix = ()
+
+    def scratch(self, name: str) -> Path:
+        """Make a folder for a job's files, which the archive does not get."""
+        (self._folder / name).mkdir()
+        return self._folder / name
 
     def use(self, training: Training) -> None:
         """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
@@ -170,6 +185,13 @@ class Trainings:
         self.goes_on()
         if refused:
             raise StepFailedError(f"it worked, but only with --force: {refused}")
+
+    def take_refused(self) -> None:
+        """See a take of the running job refused, and the job go on."""
+        with suppress(_CommandRefusedError):
+            self.command("take", self._id, "--gpu")
+            raise StepFailedError("the take was not refused")
+        self.goes_on()
 
     def restore(self, training: Training, facts: Facts) -> None:
         """Kill what :meth:`take` took, and restore it: on several nodes, each tree on the next one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pkgutil
 import signal
 import tarfile
 from collections.abc import Callable, Iterator
@@ -12,11 +13,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator import gpu_check
 from cw_snapshot.coordinator.gpu_check import check
-from cw_snapshot.coordinator.gpu_check.programs.gpu_job import PART, allocation_sizes
+from cw_snapshot.coordinator.gpu_check.other_gpu import equal_pair
+from cw_snapshot.coordinator.gpu_check.programs.cuda_calls import PART
+from cw_snapshot.coordinator.gpu_check.programs.gpu_job import allocation_sizes
 from cw_snapshot.coordinator.gpu_check.questions import QUESTIONS, CheckStep, answers
 from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.findings import Severity
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from tests.cli.conftest import Run
 
 Work = Callable[[dict[str, object]], object]
@@ -121,6 +126,19 @@ def test_a_group_passes_only_if_all_its_steps_have(verdicts: list[str]) -> None:
     ((finding,),) = answers(["gpu"], [*own, CheckStep("other", "FAILED", group="nccl")]).values()
     assert (finding.severity is Severity.OK) == (set(verdicts) == {"ok"})
     assert (finding.severity is Severity.REFUSAL) == ("FAILED" in verdicts)
+
+
+@pytest.mark.parametrize(
+    ("visible", "pair"), [(None, "ac"), ("1,2,3", "cd"), ("GPU-d, GPU-a", "ad"), ("0,1", ""), ("", "")]
+)
+def test_the_other_gpu_is_of_the_same_model_and_visible(visible: str | None, pair: str) -> None:
+    gpus = [GpuDevice(f"GPU-{letter}0", "L4" if letter == "b" else "H100", 1, 0, 1) for letter in "abcd"]
+    assert "".join(gpu.uuid[4] for gpu in equal_pair(gpus, visible) or ()) == pair
+
+
+def test_importing_all_modules_leaves_the_jobs_out() -> None:
+    """The reference and the tests' fork server do that, and some jobs import torch or wandb."""
+    assert "programs" not in [module.name for module in pkgutil.iter_modules(gpu_check.__path__)]
 
 
 def test_the_job_allocates_as_a_training_does() -> None:

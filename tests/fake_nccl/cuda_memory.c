@@ -1,4 +1,4 @@
-/* cuda.c with memory on the fake GPU, for the job of scripts/gpu_check. */
+/* cuda.c with memory on the fake GPU, for the job of `cw-snapshot gpu-check`. */
 #include "inside.h"
 
 #include <sys/mman.h>

@@ -49,7 +49,7 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
     fake_gpu.build(folder)
     cuda = fake_nccl.build(folder)["cuda"]
     sources = [
-        fake_nccl.HERE / "cuda_memory.c",
+        fake_nccl.HERE / "cuda_graphs.c",
         *(fake_gpu.HERE / f"fake_{n}.c" for n in ("process", "faults")),
     ]
     options = [f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-Wno-unused-parameter", "-pthread"]

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import platform
 import stat
-import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.gpu_check.device_groups import forbid
 from cw_snapshot.snapshot.gpu import access
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups
@@ -54,33 +52,6 @@ def devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def forbid_by_list(group: Path, minor: int) -> None:
-    (group / "devices.deny").write_text(f"c 195:{minor} rwm")
-
-
-def forbid_by_program(group: Path, minor: int) -> None:
-    """`return ctx->major != 195 || ctx->minor != minor`, attached as BPF_CGROUP_DEVICE (linux/bpf.h)."""
-    steps = [(0xB7, 0, 0, 1), (0x61, 0x12, 4, 0), (0x55, 2, 3, 195), (0x61, 0x12, 8, 0), (0x55, 2, 1, minor)]
-    steps += [(0xB7, 0, 0, 0), (0x95, 0, 0, 0)]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("BBhi", *step) for step in steps))
-    licence, libc = ctypes.create_string_buffer(b"MIT"), ctypes.CDLL(None, use_errno=True)
-
-    def bpf(command: int, arguments: bytes) -> int:
-        result = libc.syscall(
-            280 if platform.machine() == "aarch64" else 321, command, arguments, len(arguments)
-        )
-        assert result >= 0, os.strerror(ctypes.get_errno())
-        return result
-
-    program = bpf(5, struct.pack("IIQQ", 15, len(steps), *map(ctypes.addressof, (code, licence))))
-    folder = os.open(group, os.O_RDONLY)
-    try:
-        bpf(8, struct.pack("IIII", folder, program, 6, 2))
-    finally:
-        os.close(folder)
-        os.close(program)
-
-
 @contextmanager
 def step(controller: str, *forbidden: int) -> Iterator[int]:
     """The pid of a process in a cgroup like that of a Slurm step; the empty controller is version 2's."""
@@ -90,7 +61,7 @@ def step(controller: str, *forbidden: int) -> Iterator[int]:
     try:
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
             for minor in forbidden:
-                (forbid_by_list if (group / "devices.deny").exists() else forbid_by_program)(group, minor)
+                forbid(group, minor)
             (group / "cgroup.procs").write_text(str(process.pid))
             yield process.pid
     finally:

@@ -2,6 +2,7 @@
 
     gpu_job.py --mib N [--nccl LIBRARY] [--spread]    prints `RANK STEP right` after each step, or fails
     gpu_job.py --mib N --workers N                    the same with forked workers that read pinned memory
+    gpu_job.py --mib N --graph                        the same with a graph; --help has more such options
     gpu_job.py --mib N --nccl LIBRARY --spread --rate sums of N MiB; rank 0 also prints how fast they are
     gpu_job.py --mib N --nccl LIBRARY --lose-peer     first rank 1 leaves a sum, and rank 0 awaits the error
     gpu_job.py --mib N --copies                       prints the GB/s of plain copies, as JSON
@@ -18,14 +19,19 @@ import json
 import os
 import random
 import socket
-import sys
 import time
 import zlib
 from array import array
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ctypes import byref, c_int, c_size_t, c_void_p
+from pathlib import Path
 
-PART = 2 << 20
+from cw_snapshot.coordinator.gpu_check.programs.cuda_calls import PART, RANK, WORLD, Gpu, call, expect
+from cw_snapshot.coordinator.gpu_check.programs.cuda_graph import CountingGraph
+from cw_snapshot.coordinator.gpu_check.programs.mapped_memory import ExpandableSegment, SharedSegment
+from cw_snapshot.coordinator.gpu_check.programs.nvml_users import OwnMonitors, SmiLoop
+
 ALLOCATIONS_MIB = (2, 20, 2, 20, 64, 256, 1024)
 """torch's allocator takes 2 MiB for small tensors and 20 MiB for medium ones. Large ones get their own."""
 SWEEP = 16
@@ -35,48 +41,10 @@ NUMBERS = 1 << 14
 TIMED_SUMS = 4
 NCCL_INT64, NCCL_SUM = 4, 0
 NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6
-RANK, WORLD = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
 class UniqueId(ctypes.Structure):
     _fields_ = (("internal", ctypes.c_ubyte * 128),)
-
-
-def expect(right: bool, what: str) -> None:
-    if not right:
-        sys.exit(f"FAILED on rank {RANK}: {what}")
-
-
-def call(library: ctypes.CDLL, name: str, *arguments: object) -> None:
-    result = getattr(library, name)(*arguments)
-    expect(not result, f"{name} returned {result}")
-
-
-class Gpu:
-    def __init__(self, number: int) -> None:
-        self.driver = ctypes.CDLL("libcuda.so.1")
-        device, context = c_int(), c_void_p()
-        call(self.driver, "cuInit", 0)
-        call(self.driver, "cuDeviceGet", byref(device), number)
-        call(self.driver, "cuDevicePrimaryCtxRetain", byref(context), device)
-        call(self.driver, "cuCtxSetCurrent", context)
-
-    def allocate(self, size: int, function: str = "cuMemAlloc_v2") -> c_void_p:
-        address = c_void_p()
-        call(self.driver, function, byref(address), c_size_t(size))
-        return address
-
-    def write(self, address: c_void_p, data: bytes) -> None:
-        call(self.driver, "cuMemcpyHtoD_v2", address, data, c_size_t(len(data)))
-
-    def read(self, address: c_void_p, size: int) -> bytes:
-        found = ctypes.create_string_buffer(size)
-        call(self.driver, "cuCtxSynchronize")
-        call(self.driver, "cuMemcpyDtoH_v2", found, address, c_size_t(size))
-        return found.raw
-
-    def holds(self, address: c_void_p, data: bytes) -> bool:
-        return self.read(address, len(data)) == data
 
 
 def copies(gpu: Gpu, size: int) -> dict[str, float]:
@@ -229,20 +197,37 @@ class Ballast:
             expect(zlib.crc32(self._gpu.read(address, PART)) == checksum, f"wrong GPU memory at step {step}")
 
 
-def train(gpu: Gpu, size: int, peers: SumCommunicator | None, workers: int) -> None:
+def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
+    """:param works: each is called with the number of each step, and checks its own results."""
     ballast = Ballast(gpu, size)
     counter = gpu.allocate(8)
-    loader = Workers(gpu, workers) if workers else None
     for step in itertools.count(1):
         gpu.write(counter, step.to_bytes(8))
         time.sleep(NAP_SECONDS)
         ballast.compare(step)
-        if loader:
-            loader.read(step)
-        if peers:
-            peers.add_up(step)
+        for work in works:
+            work(step)
         expect(gpu.holds(counter, step.to_bytes(8)), f"wrong GPU memory at step {step}")
         os.write(1, f"{RANK} {step} right\n".encode())
+
+
+def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], None]]:
+    works: list[Callable[[int], None]] = []
+    if options.nccl:
+        works.append(SumCommunicator(gpu, options.nccl).add_up)
+    if options.workers:  # after NCCL, so that they inherit its files too
+        works.append(Workers(gpu, options.workers).read)
+    if options.graph:
+        works.append(CountingGraph(gpu).step)
+    if options.expandable:
+        works.append(ExpandableSegment(gpu).step)
+    if options.share_until:
+        works.append(SharedSegment(gpu, options.share_until).step)
+    if options.monitor:
+        works.append(OwnMonitors().step)
+    if options.smi:
+        works.append(SmiLoop().step)
+    return works
 
 
 def main() -> None:
@@ -251,6 +236,11 @@ def main() -> None:
     parser.add_argument("--nccl")
     parser.add_argument("--spread", action="store_true", help="each rank has its own GPU")
     parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--graph", action="store_true", help="launch a CUDA graph at each step")
+    parser.add_argument("--expandable", action="store_true", help="map and unmap memory at each step")
+    parser.add_argument("--share-until", type=Path, help="share memory with a child until this file exists")
+    parser.add_argument("--monitor", action="store_true", help="have a child and a thread that poll NVML")
+    parser.add_argument("--smi", action="store_true", help="have `nvidia-smi -l` as a child")
     parser.add_argument("--copies", action="store_true")
     parser.add_argument("--rate", action="store_true")
     parser.add_argument("--lose-peer", action="store_true")
@@ -268,10 +258,9 @@ def main() -> None:
         rates(gpu, options.mib << 20, options.nccl)
     elif options.lose_peer:
         SumCommunicator(gpu, options.nccl).lose_peer()
-        train(gpu, options.mib << 20, None, 0)
+        train(gpu, options.mib << 20, [])
     else:
-        peers = SumCommunicator(gpu, options.nccl) if options.nccl else None
-        train(gpu, options.mib << 20, peers, options.workers)
+        train(gpu, options.mib << 20, chosen_works(gpu, options))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,100 @@
+"""A job of torch that checks its own results, and prints `RANK STEP right` after each step.
+
+    torch_job.py ddp [spread]    DDP over NCCL; with `spread` each rank has its own GPU
+    torch_job.py expandable      tensors come and go in expandable segments
+
+It computes on the CPU and only copies on the GPU, so that it also runs on the stand-in for CUDA, which has no
+kernels. gpu_train.py is the one with kernels.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+RANK = int(os.environ.get("RANK", "0"))
+WORLD = int(os.environ.get("WORLD_SIZE", "1"))
+NAP_SECONDS = 0.02
+WEIGHTS = 1 << 14
+LIVE_TENSORS = 4
+TENSOR_MIB = (1, 3, 12, 25, 5)
+"""Of both of the allocator's pools, and across its parts of 20 MiB."""
+
+
+def expect(right: bool, what: str) -> None:
+    if not right:
+        sys.exit(f"FAILED on rank {RANK}: {what}")
+
+
+class ScaledSum(nn.Module):  # type: ignore[misc]
+    """Its input is the gradient of each weight."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(WEIGHTS, dtype=torch.float64).cuda())
+
+    def forward(self, scale: int) -> torch.Tensor:
+        return (self.weight.cpu() * scale).sum()
+
+
+def add_up(group, bucket):  # type: ignore[no-untyped-def]  # DDP rejects annotations that are strings
+    """DDP's own reduction divides with a kernel."""
+    reduced = dist.all_reduce(bucket.buffer(), group=group, async_op=True).get_future()
+    return reduced.then(lambda done: done.value()[0])
+
+
+def ddp(spread: bool) -> Callable[[int], None]:
+    if not spread:
+        # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
+        os.environ.update(NCCL_HOSTID=f"rank-{RANK}", NCCL_MAX_CTAS="2")
+        os.environ.update(NCCL_NET="Socket", NCCL_SOCKET_IFNAME="lo")
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) if spread else 0)
+    dist.init_process_group("nccl")
+    model = nn.parallel.DistributedDataParallel(ScaledSum())
+    model.register_comm_hook(None, add_up)
+
+    def one_step(step: int) -> None:
+        model.zero_grad(set_to_none=True)
+        model(step * (RANK + 1)).backward()
+        total = step * WORLD * (WORLD + 1) // 2
+        expect(bool((model.module.weight.grad.cpu() == total).all()), f"wrong gradients at step {step}")
+
+    return one_step
+
+
+def expandable() -> Callable[[int], None]:
+    tensors: deque[tuple[int, torch.Tensor]] = deque()
+
+    def one_step(step: int) -> None:
+        count = TENSOR_MIB[step % len(TENSOR_MIB)] << 17
+        tensors.append((step, torch.full((count,), step, dtype=torch.int64).cuda()))
+        if step == 1:
+            expands = any(segment.get("is_expandable") for segment in torch.cuda.memory_snapshot())
+            expect(expands, "this torch has made no expandable segment")
+        if len(tensors) > LIVE_TENSORS:
+            number, oldest = tensors.popleft()
+            expect(bool((oldest.cpu() == number).all()), f"wrong GPU memory at step {step}")
+        torch.cuda.empty_cache()  # or nothing would be unmapped and mapped after a take
+
+    return one_step
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    one_step = ddp("spread" in sys.argv[2:]) if sys.argv[1] == "ddp" else expandable()
+    for step in itertools.count(1):
+        one_step(step)
+        os.write(1, f"{RANK} {step} right\n".encode())
+        time.sleep(NAP_SECONDS)
+
+
+if __name__ == "__main__":
+    main()
