@@ -5,6 +5,7 @@
 #include <cerrno>
 
 #include "../loaded_code.h"
+#include "../nvml/entry_points.h"
 #include "../real.h"
 #include "hooks.h"
 #include "sharing_table.h"
@@ -28,6 +29,7 @@ struct Part {
 constexpr Part kParts[] = {
     {"cu", driver::replace},
     {"nccl", replace_nccl_function},
+    {"nvml", nvml::replace},
     {"pnccl", replace_nccl_function},
 };
 

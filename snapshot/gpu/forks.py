@@ -29,6 +29,9 @@ _RELEASE_LIMIT = timedelta(seconds=5)
 needs milliseconds, or tenths of a second if the driver's memory is not cached.
 """
 _POLL = timedelta(milliseconds=10)
+_STAT_FLAGS = 6
+"""The place of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
+_PF_FORKNOEXEC = 0x40
 _FORKSERVER_ADVICE = "`multiprocessing_context='forkserver'` for data loaders"
 
 
@@ -58,11 +61,20 @@ def _is_releasing_gpu(one: ProcessInfo) -> bool:
     with suppress(procfs.ProcessGoneError):
         born = procfs.read_stat(one.member.pid).starttime / os.sysconf("SC_CLK_TCK")
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - born
-        return age < _RELEASE_LIMIT.total_seconds() and _has_library(one) and not _keeps_gpu(one)
+        return age < _RELEASE_LIMIT.total_seconds() and has_library(one) and not _keeps_gpu(one)
     return True  # the next look leaves it out
 
 
-def _has_library(one: ProcessInfo) -> bool:
+def has_not_executed(pid: int) -> bool:
+    """Return whether a process is a fork of its parent that has started no other program."""
+    with suppress(OSError, IndexError):
+        fields = (procfs.PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
+        return bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
+    return False
+
+
+def has_library(one: ProcessInfo) -> bool:
+    """Return whether libcwnccl.so is loaded in a process."""
     return any("/libcwnccl" in mapping.name for mapping in one.mappings)
 
 
@@ -79,7 +91,7 @@ def fix_for(child: ProcessInfo) -> str:
     """Return the fix to show the user when a forked child of a CUDA process still has a GPU's device files
     open, which prevents a take.
     """
-    if not _has_library(child):
+    if not has_library(child):
         return (
             "start the job with `run --gpu`, `resume-or-run --gpu` or `cw-standby --gpu`, whose library "
             f"closes them in forked children, or use {_FORKSERVER_ADVICE}"
@@ -87,7 +99,6 @@ def fix_for(child: ProcessInfo) -> str:
     if _keeps_gpu(child):
         return f"start the job without {KEEP_GPU_VARIABLE}, or use {_FORKSERVER_ADVICE}"
     return (
-        f"use {_FORKSERVER_ADVICE}; end a child that only monitors the GPUs; "
-        "restart a job that an older cw-snapshot "
-        "has started. docs/guides/gpu.md says what else a forked child keeps"
+        f"use {_FORKSERVER_ADVICE}; restart a job that an older cw-snapshot has started. "
+        "docs/guides/gpu.md says what else a forked child keeps"
     )

@@ -7,6 +7,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+from cw_snapshot.snapshot import monitors
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -29,6 +30,7 @@ class TargetGpus:
     def __init__(self, log: Path) -> None:
         self._log = log
         self._gpu: CudaBackend | None = None
+        self._pids: list[int] = []
         self.restore_seconds = 0.0
 
     def prepare(self, processes: int) -> None:
@@ -44,6 +46,7 @@ class TargetGpus:
         """Copy the memory of the restored, stopped tree to the GPUs. It stays stopped, and its GPU calls
         blocked. This comes before the commit, because it is the likeliest step to fail.
         """
+        self._pids = [member.pid for member in tree.living]
         if "gpu" not in metadata:
             return self.end()
         begun, names = monotonic(), driver_threads(metadata, tree)
@@ -77,6 +80,7 @@ class TargetGpus:
                 self._gpu.unlock(GPU_UNLOCK_LIMIT)
         finally:
             self.end()
+        monitors.resume(self._pids)
 
     def end(self) -> None:
         """End cw-gpu. Before :meth:`dismiss`, that kills the processes which it was given."""

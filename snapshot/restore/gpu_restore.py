@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import monitors
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -204,6 +205,7 @@ class GpuTreeRestore(TreeRestore):
     _pairs: Mapping[str, str] = {}
     _gpu: GpuBackend = NoGpu()
     _arenas: RestoredArenas | None = None
+    _restored_pids: Sequence[int] = ()
 
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
@@ -230,6 +232,7 @@ class GpuTreeRestore(TreeRestore):
         return {**super().sinks(), **(self._arenas.sinks if self._arenas else {})}
 
     def _resume(self, restored: tree.Tree) -> None:
+        self._restored_pids = [member.pid for member in restored.living]
         names = driver_threads(self._metadata, restored)
         arenas = self._arenas.of({m.ns_pid: m.pid for m in restored.living}) if self._arenas else []
         self._gpu = CudaBackend(names, self._guard_log, self._pairs, arenas)
@@ -256,6 +259,7 @@ class GpuTreeRestore(TreeRestore):
             raise GpuNotRestoredError(evidence=error.evidence) from error
         gpu, self._gpu = self._gpu, NoGpu()
         gpu.end()
+        monitors.resume(self._restored_pids)
 
     def end(self) -> None:
         if self._arenas:

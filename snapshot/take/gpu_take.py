@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import cached_property
 from typing import Any
 
 from cw_snapshot.errors import CwError
@@ -38,6 +39,7 @@ from cw_snapshot.snapshot.gpu.backend import (
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import check_no_overlap
+from cw_snapshot.snapshot.monitors import TreeMonitors
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_findings, sharing_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
@@ -104,6 +106,10 @@ class GpuTreeTake(TreeTake):
     must be free to copy it back.
     """
 
+    @cached_property
+    def _monitors(self) -> TreeMonitors:
+        return TreeMonitors()
+
     def preflight(self, job: TreeSize) -> list[Finding]:
         check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
         found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
@@ -112,6 +118,10 @@ class GpuTreeTake(TreeTake):
         facts = forks.wait_for_forked_children(self.tree)
         found = nccl_findings.without_closed_rdma(found, facts)
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
+        if holders := CudaBackend.find(facts):
+            others = without_cuda(holders)
+            found += gpu_findings.check_non_cuda_processes(facts, others)
+            facts = [one for one in facts if one.member.pid not in others]
         if users := CudaBackend.find(facts):
             gpus = _gpus_of_job(users, CudaBackend.inventory())
             self._rails = self._rail_requirements(users)
@@ -123,7 +133,6 @@ class GpuTreeTake(TreeTake):
             found += self._choose_storage(users, running)
             rewritable = 0 if self._limits.pause is None else job.private_bytes
             found += gpu_findings.findings(facts, self._gpus, rewritable, arenas=self.arena_gpus > 0)
-            found += gpu_findings.check_non_cuda_processes(facts, without_cuda(users))
         return sorted(found, key=lambda finding: -finding.severity)
 
     def _rail_requirements(self, pids: Sequence[int]) -> list[rdma.RailRequirement]:
@@ -165,7 +174,7 @@ class GpuTreeTake(TreeTake):
         """
         _, guard = self.claim()
         self._tuning.read_before_pause(self.tree)  # `open` comes after the GPUs' pause has begun
-        facts = forks.wait_for_forked_children(self.tree)
+        facts = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
             if users := backend.find(facts):
                 guard.record_gpus(held=True)
@@ -181,6 +190,7 @@ class GpuTreeTake(TreeTake):
         """Finish queued GPU work and block new work."""
         self.drain.begin(self.tree, self.claim()[1].record_lock_table)  # held threads accept nothing
         self._begun = time.monotonic()
+        self._monitors.before_lock(self._gpu.pids)
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()
         sharing_findings.check_locked(map(int, self._gpu.pids))
@@ -203,8 +213,10 @@ class GpuTreeTake(TreeTake):
 
     def hold(self) -> None:
         """Copy GPU memory into host memory, and close the job's GPU devices."""
+        self._monitors.before_checkpoint()
         self._gpu.checkpoint(self._copy)
-        if left := self._gpu.find(forks.wait_for_forked_children(self.tree)):
+        facts = self._monitors.close_devices(forks.wait_for_forked_children(self.tree))
+        if left := self._gpu.find(facts):
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
         self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
@@ -218,9 +230,11 @@ class GpuTreeTake(TreeTake):
             self._gpu.set_guard(self._guard.pid)
 
     def stop(self) -> None:
+        self._monitors.before_stop(self.tree)
         self._leave_to_cw_gpu()
         super().stop()
         self._gpu.open(_THREADS)
+        self.tree = self._monitors.after_stop(self.tree, self._limits.stop, self.claim()[1].record_orphan)
 
     def go(self) -> None:
         self.restore()
@@ -255,9 +269,11 @@ class GpuTreeTake(TreeTake):
 
     def release(self) -> None:
         """Let the job's threads and GPU calls continue, which ends the pause."""
-        if not self._gpu.pids:
-            return
+        had_cuda = bool(self._gpu.pids)
         self._resume_gpus()
+        self._monitors.resume()
+        if not had_cuda:
+            return
         before = self.times.begin - self._begun
         marks = {name: before + getattr(self.times, name) for name in ("stopped", "frozen", "dumped", "read")}
         self.times = GpuPauseTimes(
@@ -326,6 +342,7 @@ class GpuTreeTake(TreeTake):
         memory could not be copied back after the pause.
         """
         self._resume_gpus()  # first: until then no other take may begin
+        self._monitors.resume()
         super().end()
         self._ended = True
         lost, self._lost = self._lost, None

@@ -23,6 +23,7 @@
 #include "cuda_abi.h"
 #include "fake.h"
 
+#include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
@@ -51,6 +52,8 @@ static int descriptors[12], opened;
 static int checkpointed_with_imports;
 pthread_mutex_t fake_calls = PTHREAD_MUTEX_INITIALIZER;
 
+static void (*checkpoint_nvml)(int is_checkpointed);
+
 static void must(int ok, const char *what)
 {
 	if (!ok) {
@@ -75,10 +78,20 @@ static void map_device(const char *name, const char *suffix, char *at, int prote
 	close(fd);
 }
 
+/* The driver checkpoints NVML with CUDA (tests/real_nccl/nvml.c). Called while no thread is held in the loader. */
+static void find_nvml(void)
+{
+	void *nvml = dlopen("libnvidia-ml.so.1", RTLD_LAZY | RTLD_NOLOAD);
+
+	checkpoint_nvml = nvml ? dlsym(nvml, "fake_nvml_checkpoint") : NULL;
+}
+
 static void open_devices(void)
 {
 	const char *suffix = getenv("FAKE_CUDA_MAPPED");
 
+	if (checkpoint_nvml)
+		checkpoint_nvml(0);
 	for (opened = 0; opened < (suffix ? 12 : 1); opened++) {
 		descriptors[opened] = open(device, O_RDWR | O_CLOEXEC);
 		must(descriptors[opened] >= 0, device);
@@ -94,6 +107,8 @@ static void open_devices(void)
 
 static void close_devices(void)
 {
+	if (checkpoint_nvml)
+		checkpoint_nvml(1);
 	if (getenv("FAKE_CUDA_MAPPED"))
 		reserve_addresses(FAKE_MAPPINGS, 4 * FAKE_MAPPING);
 	while (opened)
@@ -166,6 +181,7 @@ static int obey(int call)
 		checkpointed_with_imports = self->shared[FAKE_IMPORT] > 0;
 	}
 	if (call == FAKE_LOCK) {
+		find_nvml();
 		if (lock())
 			return CUDA_ERROR_NOT_READY;
 		self->state = CU_PROCESS_STATE_LOCKED;

@@ -149,11 +149,7 @@ def nccl_builds(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("cwnccl")
     options = ["-shared", "-fPIC", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     options += [f"-Wl,--version-script={SOURCES}/exports.map", "-pthread", "-ldl"]
-    compile_cc(
-        sorted([*SOURCES.glob("*.cc"), *SOURCES.glob("driver/*.cc"), *SOURCES.glob("network/*.cc")]),
-        folder / "libcwnccl.so",
-        *options,
-    )
+    compile_cc(sorted(SOURCES.rglob("*.cc")), folder / "libcwnccl.so", *options)
     fake_nccl.build(folder / "fake")
     (folder / "hollow").mkdir()
     hollow.build(folder / "hollow")

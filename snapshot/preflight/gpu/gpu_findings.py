@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from cw_snapshot.snapshot import monitors
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.gpu import forks
 from cw_snapshot.snapshot.gpu.access import may_open
@@ -44,10 +45,7 @@ _CALL_SECONDS = 600
 counts against it.
 """
 _START_FIX = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/guides/gpu.md names"
-_NON_CUDA_FIX = (
-    "end processes that only monitor the GPUs; if one has inherited the files from such a process, start it "
-    "with `spawn` or `forkserver`"
-)
+_NO_LIBRARY_FIX = "start the job with `run --gpu`, whose library shuts NVML down for a take"
 _COPY_BYTES_PER_SECOND = 1e9
 """The rate of copying GPU memory to the host that we assume when we predict a pause: the slowest that users
 of NVIDIA's cuda-checkpoint report.
@@ -125,8 +123,8 @@ def no_custom_storage(why: str, fix: str) -> Finding:
 
 
 def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]) -> list[Finding]:
-    """Return a refusal for each process that has GPU device files open without using CUDA. The driver won't
-    close those files, because it does not know the process.
+    """Return a refusal for each process that has GPU device files open without using CUDA, unless our
+    library can shut its NVML down. The driver won't close those files, because it does not know the process.
 
     :param pids: processes that have a GPU open but don't use CUDA.
     """
@@ -135,14 +133,25 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
     for one in facts:
         if one.member.pid not in pids:
             continue
+        evidence = one.who
+        fix = monitors.switch_for(one.member.pid)
+        if not forks.has_library(one):
+            fix = f"{_NO_LIBRARY_FIX}; or {fix}"
+        elif why := monitors.why_kept(one.member.pid):
+            evidence += f": {why}"
+        else:
+            continue
         parent = int(one.status.get("PPid", 0))
-        forked = parent in using and parent not in pids
+        if parent in using and parent not in pids:
+            evidence += f", a child of pid {parent}"
+            if forks.has_not_executed(one.member.pid):
+                fix = forks.fix_for(one)
         found.append(
             refusal(
                 "gpu-inherited",
                 "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
-                f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
-                forks.fix_for(one) if forked else _NON_CUDA_FIX,
+                evidence,
+                fix,
             )
         )
     return found
