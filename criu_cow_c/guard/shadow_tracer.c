@@ -16,6 +16,11 @@
  * Only a process itself can discard its memory. A shadow idles in a loop around one system call, so we
  * let it run to that call's entry and put munmap in its place. Not MADV_DONTNEED: a page that was freed by
  * mistake must fail to be read, and not read as zeros. We never wait for it: its cgroup may be frozen.
+ *
+ * A killed shadow stops before it exits, and we free its memory there. The OOM killer waits for a victim only
+ * while it finds that process, and else kills the next, which is the job. An exiting process can get out of its
+ * sight with all memory still charged: when a reader holds that memory (fs/proc/base.c, mem_rw), and on kernels
+ * that hide exiting tasks from a cgroup's scan (Linux commit a72f73c4dd9b).
  */
 #define _GNU_SOURCE
 #include "../base/arch.h"
@@ -35,6 +40,9 @@
 /* PTRACE_GET_SYSCALL_INFO and PTRACE_SYSCALL_INFO_ENTRY (Linux 5.3), which glibc 2.28 lacks. */
 enum { GET_SYSCALL_INFO = 0x420e, CALL_ENTRY = 1 };
 enum { RANGES = 256 };
+enum { TRACE_OPTIONS = PTRACE_O_EXITKILL | PTRACE_O_TRACEEXIT };
+/* process_mrelease (Linux 5.15) has this number on x86_64 and aarch64. Older headers lack it. */
+enum { PROCESS_MRELEASE = 448 };
 
 struct shadow {
 	pid_t pid; /* 0 once reaped */
@@ -60,7 +68,7 @@ static void gone(struct shadow *s)
 static void advance(struct shadow *s)
 {
 	/* The job's seccomp filter must not kill it for our call. */
-	const long options = PTRACE_O_EXITKILL | PTRACE_O_TRACESYSGOOD | PTRACE_O_SUSPEND_SECCOMP;
+	const long options = TRACE_OPTIONS | PTRACE_O_TRACESYSGOOD | PTRACE_O_SUSPEND_SECCOMP;
 	struct {
 		uint8_t op;
 		uint32_t arch;
@@ -91,10 +99,33 @@ static void free_range(struct shadow *s, uint64_t start, uint64_t end)
 	advance(s);
 }
 
+static int is_exit_stop(int status)
+{
+	return WIFSTOPPED(status) && status >> 16 == PTRACE_EVENT_EXIT;
+}
+
+/* Free the memory of a shadow that has stopped before its exit, and let it exit. If the call fails, the exit
+ * frees the memory. */
+static void release(struct shadow *s)
+{
+	int pidfd = (int)syscall(SYS_pidfd_open, s->pid, 0);
+
+	if (pidfd >= 0) {
+		syscall(PROCESS_MRELEASE, pidfd, 0);
+		close(pidfd);
+	}
+	s->broken = 1;
+	ptrace(PTRACE_CONT, s->pid, NULL, NULL);
+}
+
 static void changed(struct shadow *s, int status)
 {
 	if (!WIFSTOPPED(status)) {
 		gone(s);
+		return;
+	}
+	if (is_exit_stop(status)) {
+		release(s);
 		return;
 	}
 	s->trapped = 1;
@@ -125,9 +156,11 @@ static void drop(struct shadow *s)
 	s->dropped = 1;
 	kill(s->pid, SIGKILL);
 	/* Reap at once: until then the init of its pid namespace can't exit. */
-	do
+	do {
 		pid = waitpid(s->pid, &status, __WALL);
-	while (pid < 0 ? errno == EINTR : WIFSTOPPED(status));
+		if (pid > 0 && is_exit_stop(status))
+			release(s);
+	} while (pid < 0 ? errno == EINTR : WIFSTOPPED(status));
 	gone(s);
 }
 
@@ -191,7 +224,7 @@ int main(int argc, char **argv)
 	for (int i = 1; i < argc; i++) {
 		struct shadow *s = &shadow[shadows++];
 		s->pid = (pid_t)atoi(argv[i]);
-		if (s->pid <= 0 || ptrace(PTRACE_SEIZE, s->pid, NULL, PTRACE_O_EXITKILL))
+		if (s->pid <= 0 || ptrace(PTRACE_SEIZE, s->pid, NULL, (long)TRACE_OPTIONS))
 			gone(s);
 	}
 	printf("kept\n");

@@ -20,6 +20,9 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 PROC = Path("/proc")
 _READ_BYTES = 1 << 14
 _TICKS = os.sysconf("SC_CLK_TCK")
+_DYING_FLAGS = 0x4 | 0x400
+"""PF_EXITING and PF_SIGNALED (include/linux/sched.h)."""
+_PENDING_SIGKILL = 1 << 8
 PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
 """This machine's page size in bytes: 4 KiB on x86_64; 4, 16 or 64 KiB on aarch64."""
 STORED_PAGE = 4096
@@ -65,6 +68,8 @@ class ProcessStat:
     """Device number of its controlling terminal."""
     blocked: int = 0
     """Signals 1 to 31 that its main thread blocks; signal N is bit N - 1."""
+    killed: bool = False
+    """Its main thread has got SIGKILL or is exiting. Its `state` may not show that yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +111,9 @@ def _parse_stat(text: str) -> ProcessStat:
     pid, comm = head.split(" (", 1)
     f = tail.split()
     cpu = (int(f[11]) + int(f[12])) / _TICKS
+    killed = bool(int(f[6]) & _DYING_FLAGS or int(f[28]) & _PENDING_SIGKILL)
     return ProcessStat(
-        int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29])
+        int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29]), killed
     )
 
 

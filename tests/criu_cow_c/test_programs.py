@@ -8,11 +8,13 @@ import signal
 import subprocess
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.memory.shadows.keeper import ShadowKeeper
 from tests.engine import alive, eventually
 
 pytestmark = pytest.mark.root
@@ -209,6 +211,25 @@ def test_keeper_holds_drops_and_tells(programs: Path) -> None:
     keeper.process.stdin.close()
     assert keeper.line() == f"dropped {one}"
     assert keeper.process.wait(10) == 0
+
+
+def test_a_killed_shadow_waits_for_its_keeper_and_is_not_intact() -> None:
+    """It looks stopped as ever, while its memory may be freed at any moment."""
+    one = stopped_child()
+    keeper = ShadowKeeper([one], timedelta(minutes=1))
+    tracer = int(procfs.status(one)["TracerPid"])
+    try:
+        assert keeper.intact(one)
+        os.kill(tracer, signal.SIGSTOP)
+        eventually("the keeper is stopped", lambda: procfs.read_stat(tracer).state == "T")
+        os.kill(one, signal.SIGKILL)
+        assert not keeper.intact(one)
+        eventually("it has stopped before its exit", lambda: procfs.read_stat(one).state == "t")
+        assert keeper.alive(one) and not keeper.intact(one)
+    finally:
+        os.kill(tracer, signal.SIGCONT)
+        keeper.close()
+    assert not alive(one)
 
 
 def test_shadows_die_with_their_keeper(programs: Path) -> None:

@@ -6,12 +6,15 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
 from cw_snapshot.coordinator.thread_priority import yield_to_job
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from tests.engine import Engine, alive, eventually, shadows_of
 from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills
@@ -121,23 +124,42 @@ def test_who_reads_a_dropped_shadow_hurries(monkeypatch: pytest.MonkeyPatch) -> 
         watch.close()
 
 
-def test_the_kernel_kills_the_shadow_and_not_the_job(
-    engine: Engine, group: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody watches: the shadow is first in line.
+def read_until_it_dies(shadow: int) -> None:
+    """Read the writer's area again and again. Each read keeps all of the shadow's memory until it returns."""
+    area = max(procfs.mappings(shadow), key=lambda mapping: mapping.size)
+    buffer = bytearray(area.size)
+    with suppress(OSError), Path(f"/proc/{shadow}/mem").open("rb", buffering=0) as memory:
+        while os.preadv(memory.fileno(), [buffer], area.start):
+            pass
 
-    The kernel looks for the next in line when up to 40 MiB of the first are not free yet (mm/mmap.c,
-    exit_mmap), so there must be room for these: on a busy machine a process may stand still there.
+
+@pytest.mark.parametrize("being_read", [False, True], ids=["idle", "being-read"])
+def test_the_kernel_kills_the_shadow_and_not_the_job(
+    engine: Engine, group: Path, monkeypatch: pytest.MonkeyPatch, being_read: bool
+) -> None:
+    """Nobody watches: the shadow is first in line, and the job is next.
+
+    The kernel takes the next if it loses sight of the first before that one's memory is free. An idle shadow
+    is in that state for an instant, unless the machine is busy. A reader makes the instant long.
     """
+    readers = []
+
+    def in_place_of_the_watch(*_: object) -> None:
+        (shadow,) = shadows_of(engine, "writer")
+        assert {int(pid) for pid in (group / "cgroup.procs").read_text().split()} == {root, shadow}
+        if being_read:
+            readers.append(pool.submit(read_until_it_dies, shadow))
+
     writer_at_its_limit(engine, group, 0.6)
-    read_when_the_shadows_are_gone(monkeypatch, engine)
-    monkeypatch.setattr(MemoryWatch, "start", lambda *_: None)
     root = engine.root("writer")
-    with pytest.raises(SnapshotLostError, match="the kernel killed a shadow") as caught:
+    read_when_the_shadows_are_gone(monkeypatch, engine)
+    monkeypatch.setattr(MemoryWatch, "start", in_place_of_the_watch)
+    lost = pytest.raises(SnapshotLostError, match="the kernel killed a shadow")
+    with ThreadPoolExecutor(1) as pool, lost as caught:
         take_here(engine, "writer")
-    assert oom_kills(group) == 1
+    assert [reader.result() for reader in readers] == [None] * being_read
+    assert (oom_kills(group), alive(root)) == (1, True), "the shadow was killed, and nobody else"
     assert any(f"{group}: " in line and "1 killed" in line for line in caught.value.evidence)
-    assert alive(root)
     goes_on(engine)
 
 

@@ -74,16 +74,25 @@ class ShadowKeeper:
             self._changed.notify_all()
 
     def alive(self, pid: int) -> bool:
-        """Return whether a shadow is still intact. Call it after the last read: a dead shadow reads as zero
-        bytes without an error.
+        """Return whether a shadow may still hold memory: it has not finished its exit."""
+        stat = self._stat(pid)
+        return stat is not None and stat.state not in "ZX"
+
+    def intact(self, pid: int) -> bool:
+        """Return whether a shadow still has all its pages. Call it after the last read: a killed shadow loses
+        its pages before it exits, and then seems to have none, without an error.
         """
+        stat = self._stat(pid)
+        return stat is not None and not stat.killed
+
+    def _stat(self, pid: int) -> procfs.ProcessStat | None:
         with self._changed:
             if pid not in self._alive:
-                return False
+                return None
         try:
-            return procfs.read_stat(pid).state not in "ZX"
+            return procfs.read_stat(pid)
         except ProcessGoneError:
-            return False
+            return None
 
     def drop(self, pid: int) -> None:
         """Kill one shadow; its memory is free for the job again."""

@@ -105,8 +105,8 @@ class ShadowPages:
         """
         sources = {}
         for pid, task in memory.items():
-            alive, drop = partial(self._alive, pid), partial(self._drop, pid)
-            sources[pid] = task.source(self._shadow.get(pid, 0), alive, drop)
+            intact, drop = partial(self._intact, pid), partial(self._drop, pid)
+            sources[pid] = task.source(self._shadow.get(pid, 0), intact, drop)
         parents = {task.ns_pid: task.parent for task in images.tasks(folder)}
         self.families = find_families(self._read_frames(sources, parents), parents)
         found = [self._family(family, sources, folder) for family in self.families]
@@ -162,12 +162,15 @@ class ShadowPages:
             source.leave_out(addresses)
         for origin in set(family.origins.tolist()):
             self._users[origin] += 1
-        pages = FamilyPages(family, self._shadow, still_valid=self._alive, release=self._drop)
+        pages = FamilyPages(family, self._shadow, still_valid=self._intact, release=self._drop)
         name = family_images.pages_name(family)
         return TakeStream(f"{family_images.FOLDER}/{name}", pages, f"family-{family.root}", pages.size)
 
     def _alive(self, pid: int) -> bool:
         return self._shadows.alive(self._shadow[pid])
+
+    def _intact(self, pid: int) -> bool:
+        return self._shadows.intact(self._shadow[pid])
 
     def _drop(self, pid: int) -> None:
         """Note that one reader of a process's shadow has finished. After the last one, record the shadow's
