@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 from contextlib import suppress
 from dataclasses import dataclass
@@ -62,11 +63,17 @@ def fits(shown: list[str], printed: list[str]) -> bool:
 
 
 class Shell:
-    """Runs commands in the project's folder, and keeps the variables that they export."""
+    """Runs commands beside a copy of the examples, and keeps the variables that they export.
 
-    def __init__(self, engine: Engine, repository: Path, lab: str) -> None:
+    A job's working folder is one of its files. The checkout may be below /tmp, of which a take rightly warns.
+
+    :param folder: an empty folder outside /tmp.
+    """
+
+    def __init__(self, engine: Engine, folder: Path, lab: str) -> None:
         self._exports: list[str] = []
-        self._repository, self._lab = repository, lab
+        self._repository, self._lab = folder / "repository", lab
+        self._checkout = shutil.copytree(PROJECT / "examples", folder / "checkout/examples").parent
         self._environment = engine.environment | {
             "PATH": f"{COMMAND.parent}:{os.environ['PATH']}",
             "CW_SNAPSHOT_MAX_PAUSE": "60s",  # other tests keep the machine busy
@@ -91,7 +98,7 @@ class Shell:
         script = "\n".join([*self._exports, command])
         done = subprocess.run(
             ["bash", "-ec", script],
-            cwd=PROJECT,
+            cwd=self._checkout,
             env=self._environment,
             capture_output=True,
             text=True,
@@ -120,7 +127,7 @@ def test_only_figures_may_differ(shown: list[str], printed: list[str], expected:
 @pytest.mark.parametrize("page", ["README.md", pytest.param("docs/tutorial.md", marks=pytest.mark.lab)])
 def test_the_commands_print_what_the_page_shows(page: str, engine: Engine, lasting: Path) -> None:
     lab = f"tutorial{os.getpid()}"
-    shell = Shell(engine, lasting / "repository", lab)
+    shell = Shell(engine, lasting, lab)
     found = examples((PROJECT / page).read_text())
     assert len(found) > 5
     try:
