@@ -19,26 +19,39 @@ from pathlib import Path
 from typing import Any
 
 from tests.engine import Engine
+from tests.etcd import EmptyEtcd, running_etcd
 from tests.kubernetes.cluster import PROGRAMS
-from tests.release import RELEASES, STAND_IN, Release, chart, scenario
-from tests.release.installation import Command, Installation, build_release, output_of, surface_of
+from tests.release import RELEASES, STAND_IN, Release, chart, scenario, store
+from tests.release.installation import (
+    TODAY,
+    Command,
+    Installation,
+    build_release,
+    output_of,
+    program_output,
+    surface_of,
+)
 
 
 def write(release: Release, name: str, document: Any) -> None:
     (release.folder / f"{name}.json").write_text(json.dumps(document, indent=1, sort_keys=True) + "\n")
 
 
+def anonymous(text: str, engine: Engine) -> str:
+    """Return JSON without what names this machine."""
+    text = text.replace(str(engine.folder), STAND_IN)
+    text = re.sub(f'"{re.escape(socket.gethostname())}(?="|, pid)', '"host', text)
+    text = re.sub(r'("boot": ?)"[^"]*"', r'\1"00000000-0000-0000-0000-000000000000"', text)
+    return re.sub(r'/[^" ]*/test\d+/', f"{STAND_IN}/lab/", text)
+
+
 def keep_state(release: Release, engine: Engine) -> None:
-    """Add a state folder to the golden one, without what names this machine."""
+    """Add a state folder to the golden one."""
     patterns = ("**/*.json*", "**/output.log", "running/**/*")
     for path in filter(Path.is_file, (path for one in patterns for path in engine.state.glob(one))):
-        text = path.read_text().replace(str(engine.folder), STAND_IN)
-        text = text.replace(json.dumps(socket.gethostname()), '"host"')
-        text = re.sub(r'"boot": "[^"]*"', '"boot": "00000000-0000-0000-0000-000000000000"', text)
-        text = re.sub(r'/[^" ]*/test\d+/', f"{STAND_IN}/lab/", text)
         copy = release.folder / "state" / path.relative_to(engine.state)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_text(text)
+        copy.write_text(anonymous(path.read_text(), engine))
 
 
 class Recording:
@@ -58,6 +71,7 @@ class Recording:
     def _fresh(self) -> Command:
         cw = Command(self._python, Engine(self._folder()))
         self._stack.callback(cw.engine.clean_up)
+        cw.engine.environment["PATH"] += f":{TODAY.parent}"  # for etcd
         cw.new_repository()
         return cw
 
@@ -75,7 +89,7 @@ class Recording:
 
     def documents(self) -> None:
         release = self.release
-        shutil.rmtree(release.folder / "state", ignore_errors=True)
+        self._emptied("state")
         for table in (scenario.ON_ONE_MACHINE, scenario.IN_A_LAB):
             keep_state(release, self._run_scenarios(table).engine)
         write(release, "state-as-read", scenario.read_golden_state(self._fresh(), release))
@@ -83,6 +97,36 @@ class Recording:
 
     def diagnostics(self) -> None:
         self._run_scenarios(scenario.SLOW)
+
+    def tensors(self) -> None:
+        folder = self._emptied("tensors")
+        cw = self._fresh()
+        cw("repo init", "--repo", folder / "repository")
+        write(self.release, "torch", json.loads(program_output(self._python, "training", "write", folder)))
+        program_output(self._python, "training", "read", shutil.copytree(folder, self._folder() / "copy"))
+
+    def repository(self) -> None:
+        """Follows `tensors`."""
+        command = self._python.with_name("cw-snapshot")  # where the tests' engine looks for it
+        command.write_text(f'#!/bin/sh\nexec "{self._python}" -I -m cw_snapshot.cli "$@"\n')
+        command.chmod(0o755)
+        folder = self._emptied("repository")
+        output_of(self._python, "-m", "tests.root.golden.make", folder, "--history")
+        write(self.release, "repositories-as-read", scenario.read_repositories(self._fresh(), self.release))
+
+    def store(self) -> None:
+        cw = self._fresh()
+        values = {key: anonymous(value, cw.engine) for key, value in sorted(store.fill(cw).items())}
+        write(self.release, "etcd", values)
+        config_maps = program_output(self._python, "config_maps", input=json.dumps(store.documents(values)))
+        write(self.release, "config-maps", json.loads(config_maps))
+        with running_etcd(self._folder()) as server:
+            as_read = store.read(self._fresh(), EmptyEtcd.on(server, self._folder()), values)
+        write(self.release, "etcd-as-read", as_read)
+
+    def _emptied(self, name: str) -> Path:
+        shutil.rmtree(self.release.folder / name, ignore_errors=True)
+        return self.release.folder / name
 
     def _run_scenarios(self, table: dict[str, Any]) -> Command:
         cw = self._fresh()
@@ -93,7 +137,7 @@ class Recording:
         return cw
 
 
-PARTS = ("surface", "metrics", "chart", "documents", "diagnostics")
+PARTS = ("surface", "metrics", "chart", "documents", "diagnostics", "tensors", "repository", "store")
 
 
 def record(release: Release, parts: Sequence[str]) -> None:

@@ -278,6 +278,20 @@ def read_golden_state(cw: Command, release: Release) -> dict[str, Any]:
     return json.loads(json.dumps(found).replace(str(cw.engine.folder), STAND_IN))
 
 
+def read_repositories(cw: Command, release: Release) -> dict[str, Any]:
+    """What commands say about copies of the release's repositories of snapshots and of tensors."""
+    folder = cw.engine.folder
+    found = {}
+    for name, golden in {"snapshots": "repository", "tensors": "tensors/repository"}.items():
+        there = ("--repo", shutil.copytree(release.folder / golden, folder / name))
+        found[name] = {command: cw(command, *there) for command in ("list", "repo stats")}
+        cw("repo verify", *there)
+    found["show"] = cw("show", "first", "--repo", folder / "snapshots")
+    followed = cw("weights follow --once model.weights", folder / "weights", "--repo", folder / "tensors")
+    found["weights follow"] = dict.fromkeys(shape(followed), True)
+    return json.loads(json.dumps(found).replace(str(folder), STAND_IN))
+
+
 def settings_of_a_take(cw: Command) -> Any:
     """The settings that a take records when they all come from the golden settings file."""
     engine = cw.engine

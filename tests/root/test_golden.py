@@ -13,6 +13,7 @@ import pytest
 from tests.containers.runtimes import Podman
 from tests.containers.standbys import Agent, counts, numbers
 from tests.engine import Engine, consecutive
+from tests.release import Release, releases_with
 from tests.root.golden.make import (
     GOLDEN,
     JOB,
@@ -47,8 +48,17 @@ def place() -> Iterator[None]:
 def test_it_counts_on(place: None, engine: Engine, name: str) -> None:
     if key_of(name).exists():
         shutil.copyfile(key_of(name), engine.encrypt())
+    assert_it_counts_on(engine, GOLDEN / name)
+
+
+@pytest.mark.parametrize("release", releases_with("repository"), ids=str)
+def test_a_releases_snapshot_counts_on(place: None, engine: Engine, release: Release) -> None:
+    assert_it_counts_on(engine, release.folder / "repository")
+
+
+def assert_it_counts_on(engine: Engine, repository: Path) -> None:
     shutil.rmtree(engine.repository)
-    shutil.copytree(GOLDEN / name, engine.repository)
+    shutil.copytree(repository, engine.repository)
     engine.restore(f"latest:{JOB}")
     lines = engine.wait_lines(JOB, 5)
     assert consecutive(lines)

@@ -1,8 +1,8 @@
 """Takes a golden snapshot in today's format, as root, from the project's folder:
 
-python -m tests.root.golden.make NAME [--encrypt] [--container]
+python -m tests.root.golden.make NAME [--encrypt] [--container] [--history]
 
-The key of an encrypted one is put beside it.
+NAME may be an absolute path. The key of an encrypted one is put beside it.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from unittest.mock import patch
 from cw_snapshot.cli.main import run
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.storage.catalog.bad_marks import mark_bad
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.containers.runtimes import Podman
 from tests.engine import Engine
 
@@ -59,7 +61,20 @@ def key_of(name: str) -> Path:
     return GOLDEN / f"{name}.key"
 
 
-def main(name: str, *, encrypt: bool, contained: bool) -> int:
+def _take(*options: str) -> int:
+    with patch.object(sys, "argv", ["cw-snapshot", "take", JOB, *options]):
+        return run()
+
+
+def _make_history(engine: Engine) -> None:
+    """Earlier snapshots of the job: one is named and pinned, and one is marked as bad."""
+    assert _take("--name", "first") == _take() == 0
+    engine.ok("pin", "first")
+    repository = Repository.open(engine.repository)
+    mark_bad(repository, repository.find(f"latest:{JOB}"))
+
+
+def main(name: str, *, encrypt: bool, contained: bool, history: bool) -> int:
     put_program()
     engine, runtimes, where = Engine(PLACE), ExitStack(), []
     if encrypt:
@@ -77,9 +92,10 @@ def main(name: str, *, encrypt: bool, contained: bool) -> int:
             # It uses none but those that every processor has.
             patch.object(platform_info, "cpu_instructions", frozenset),
             patch.object(namespaces, "running_in_container", bool),
-            patch.object(sys, "argv", ["cw-snapshot", "take", JOB, "--stop", *where]),
         ):
-            code = run()
+            if history:
+                _make_history(engine)
+            code = _take("--stop", *where)
         if code == 0:
             shutil.copytree(engine.repository, GOLDEN / name)
         return code
@@ -90,4 +106,5 @@ def main(name: str, *, encrypt: bool, contained: bool) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1], encrypt="--encrypt" in sys.argv[2:], contained="--container" in sys.argv[2:]))
+    encrypt, contained, history = (flag in sys.argv[2:] for flag in ("--encrypt", "--container", "--history"))
+    sys.exit(main(sys.argv[1], encrypt=encrypt, contained=contained, history=history))

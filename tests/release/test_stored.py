@@ -1,0 +1,54 @@
+"""What each release has stored opens whole: repositories, checkpoints, weights and the cluster's store.
+
+tests/root/test_golden.py restores the repository's snapshot, and test_documents.py reads the state folder.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
+from tests.engine import Engine
+from tests.etcd import EmptyEtcd
+from tests.release import Release, releases_with, scenario, store
+from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
+from tests.release.installation import TODAY, Command, program_output
+from tests.release.test_documents import leaves
+from tests.release.test_surface import facts
+
+
+@pytest.mark.parametrize("release", releases_with("tensors"), ids=str)
+def test_checkpoints_weights_and_their_api(release: Release, tmp_path: Path) -> None:
+    copy = shutil.copytree(release.folder / "tensors", tmp_path / "tensors")
+    api = json.loads(program_output(TODAY, "training", "read", copy))
+    assert not facts("torch", release.golden("torch")) - facts("torch", api)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("release", releases_with("repository"), ids=str)
+def test_commands_read_the_repositories(release: Release, engine: Engine) -> None:
+    today = scenario.read_repositories(Command(TODAY, engine), release)
+    assert not set(leaves(release.golden("repositories-as-read"))) - set(leaves(today))
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("release", releases_with("store"), ids=str)
+def test_commands_read_the_store_in_etcd(release: Release, engine: Engine, etcd: EmptyEtcd) -> None:
+    today = store.read(Command(TODAY, engine), etcd, release.golden("etcd"))
+    assert not set(leaves(release.golden("etcd-as-read"))) - set(leaves(today))
+
+
+@pytest.mark.parametrize("release", releases_with("store"), ids=str)
+def test_the_store_in_kubernetes_has_the_same_documents(release: Release) -> None:
+    documents, config_maps = store.documents(release.golden("etcd")), release.golden("config-maps")
+    today = KubernetesStore(ConfigMapTable(config_maps), NAMESPACE)
+    assert {key: today.get(key).document for key in documents} == documents
+    folders = {key.rpartition("/")[0] for key in documents}
+    assert {key: one.document for folder in folders for key, one in today.list(folder).items()} == documents
+    # During an upgrade, the release's agents look for what today's write.
+    lost = set(leaves(config_maps)) - set(leaves(config_maps_of(documents)))
+    assert not [path for path, _ in lost if not path.endswith("cw-snapshot/write")]  # which is random
