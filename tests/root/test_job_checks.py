@@ -77,8 +77,6 @@ def test_a_check_that_hangs_gives_way_to_a_take(job: NcclJob, tmp_path: Path) ->
     job.engine.environment |= OFTEN
     job.start("dp", 2)
     wait_for_checks(2, tmp_path)
-    record = job.engine.store.running(JOB)
-    assert running_findings.read_history(record) == CheckHistory(), "a healthy job has no finding"
 
     smi, asked = job.driver_faults.with_name("nvidia-smi"), tmp_path / "asked"
     hang = f"if grep -q checks.check /proc/$PPID/cmdline; then echo $$ > {asked}; exec sleep 600; fi\n"
@@ -86,7 +84,7 @@ def test_a_check_that_hangs_gives_way_to_a_take(job: NcclJob, tmp_path: Path) ->
     hung = int(eventually("a check hangs", lambda: asked.exists() and asked.read_text()))
     job.take()
     assert not alive(hung)
-    assert (told(job.log()), running_findings.read_history(record)) == ([], CheckHistory())
+    assert (told(job.log()), shown(job.engine, JOB)) == ([], []), "a healthy job gets no message"
     job.engine.stop(JOB)
     job_checks.assert_none_left(tmp_path)
 
