@@ -233,7 +233,11 @@ int cw_lock(struct cw_session *session, int64_t limit_ms)
 		/* The driver returns this for a process that another caller has locked. */
 		session->process[i].foreign = answer->outcome == CW_REFUSED && answer->result == CUDA_ERROR_ILLEGAL_STATE;
 	}
-	return bad || arrived(session, CU_PROCESS_STATE_LOCKED, deadline);
+	bad = bad || arrived(session, CU_PROCESS_STATE_LOCKED, deadline);
+	session->lock_hung = 0;
+	for (size_t i = 0; i < session->count; i++)
+		session->lock_hung |= session->process[i].failure.outcome == CW_LATE;
+	return bad;
 }
 
 static int threads_known(const struct cw_session *session)
@@ -376,6 +380,11 @@ static int go_back(struct cw_session *session, int to, int64_t limit_ms)
 	int64_t deadline = clock_ms(session) + limit_ms;
 	hold_threads(session, HOLD_MS);
 	secure(session);
+	/* While one process is locked, any call for its peer may hang, even the state query (NVIDIA/cuda-checkpoint#30).
+	 * That query would use up the limit, so unlock without it. A process that is not locked just refuses. */
+	if (session->lock_hung)
+		ask_call(session, CW_UNLOCK, -1, clock_ms(session) + limit_ms / 2);
+	session->lock_hung = 0;
 	/* A dead worker may have been the only problem, but a refusal by the driver is final. */
 	for (int tries = 0; tries < TRIES && clock_ms(session) < deadline; tries++) {
 		int bad = try_back(session, to, deadline);

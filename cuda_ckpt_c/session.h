@@ -36,6 +36,7 @@ struct cw_session {
 	struct cw_gpu_process *process;
 	char *chosen;
 	size_t count;
+	int lock_hung;   /* a call of the last cw_lock did not return */
 	int restored;    /* the last step was cw_restore */
 	int returning;   /* resuming: skip foreign processes; time counts only while none is stopped */
 	int64_t polled_ms, stopped_ms, reported_ms; /* while resuming: last check, time stopped, part of it reported */

@@ -70,6 +70,21 @@ def uuid(number: int) -> str:
     return f"GPU-00000000-0000-0000-0000-{number + 1:012x}"
 
 
+_SMI = """#!/bin/sh
+case "$1" in --query-gpu=*) rows={folder}/gpus ;; *) rows={folder}/apps ;; esac
+lost=$(cat {folder}/lost)
+if [ -n "$lost" ] && [ "${{4:-$lost}}" = "$lost" ]; then
+    echo "Unable to determine the device handle for GPU$lost: 0000:1$lost:00.0: Unknown Error"
+    exit 255
+fi
+[ -n "$4" ] || exec cat $rows
+[ "$4" -lt {count} ] || {{ echo "No devices were found"; exit 6; }}
+grep "^GPU-[0-]*$(printf %x $(($4 + 1)))," $rows
+exit 0
+"""
+"""With a GPU off the bus it lists none, but still answers `-i INDEX` for the others."""
+
+
 class Machine:
     """Several GPUs of 80,000 MiB, as nvidia-smi and the driver show them on the node.
 
@@ -80,9 +95,7 @@ class Machine:
         self._folder, self._count = folder, count
         self.fakes = build(folder)
         smi = folder / "nvidia-smi"
-        smi.write_text(
-            f'#!/bin/sh\ncase "$1" in\n--query-gpu=*) cat {folder}/gpus ;;\n*) cat {folder}/apps ;;\nesac\n'
-        )
+        smi.write_text(_SMI.format(folder=folder, count=count))
         smi.chmod(0o755)
         os.mknod(folder / "device", stat.S_IFCHR, _REFUSED_BY_CRIU)
         (folder / "device").chmod(0o666)
@@ -95,15 +108,26 @@ class Machine:
         self.show()
 
     def show(
-        self, used: Mapping[int, int] = {}, mig: Sequence[int] = (), apps: Sequence[tuple[int, int, int]] = ()
+        self,
+        used: Mapping[int, int] = {},
+        mig: Sequence[int] = (),
+        apps: Sequence[tuple[int, int, int]] = (),
+        *,
+        needs_reset: int | None = None,
+        lost: int | None = None,
     ) -> None:
         """:param used: MiB by GPU number.
-        :param apps: GPU number, pid and MiB of each process that the driver names."""
+        :param apps: GPU number, pid and MiB of each process that the driver names.
+        :param needs_reset: the GPU that has words in place of its numbers.
+        :param lost: the GPU that has fallen off the bus."""
         free = {number: 80_000 - used.get(number, 0) for number in range(self._count)}
-        rows = (
+        rows = [
             f"{uuid(n)}, Fake 1, 80000, {80_000 - mib}, {mib}, {'Enabled' if n in mig else 'Disabled'}\n"
             for n, mib in free.items()
-        )
+        ]
+        if needs_reset is not None:
+            rows[needs_reset] = f"{uuid(needs_reset)}, Fake 1{', [GPU requires reset]' * 4}\n"
+        (self._folder / "lost").write_text("" if lost is None else str(lost))
         (self._folder / "gpus").write_text("".join(rows))
         (self._folder / "apps").write_text("".join(f"{uuid(n)}, {pid}, {mib}\n" for n, pid, mib in apps))
         (self._folder / "free").write_text(",".join(f"{uuid(n)}={mib << 20}" for n, mib in free.items()))

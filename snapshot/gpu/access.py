@@ -16,15 +16,12 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from datetime import timedelta
-from pathlib import Path
 
-from cw_snapshot.snapshot.gpu.inventory import GpuDevice, NoInventoryError
+from cw_snapshot.snapshot.gpu.inventory import DRIVER, GpuDevice, NoInventoryError, descriptions
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-DRIVER = Path("/proc/driver/nvidia/gpus")
-"""The NVIDIA driver's folder in /proc, which has a sub-folder for each GPU, named by its PCI address."""
 DEVICES = "/dev"
 _MAJOR = 195
 """The major device number of /dev/nvidiaN (Linux's Documentation/admin-guide/devices.txt)."""
@@ -42,8 +39,8 @@ may hang.
 
 
 def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, int]:
-    """Return a map from each GPU's UUID to the N of its /dev/nvidiaN; empty unless N is known for all GPUs. N
-    often differs from the GPU's index in nvidia-smi.
+    """Return a map from each GPU's UUID to the N of its /dev/nvidiaN; empty unless N is known for all healthy
+    GPUs. N often differs from the GPU's index in nvidia-smi.
 
     :param descriptions: the texts of /proc/driver/nvidia/gpus/*/information, in the order of the GPUs' PCI
         addresses.
@@ -58,15 +55,9 @@ def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, 
         return {gpu.uuid: named[gpu.uuid] for gpu in gpus}
     if len(listed) == len(gpus):  # an idle GPU's UUID may be question marks; nvidia-smi has the same order
         return {gpu.uuid: minor for gpu, (_, minor) in zip(gpus, listed, strict=True)}
+    if all(gpu.uuid in named for gpu in gpus if not gpu.failure):  # /proc may have lost an unhealthy one
+        return {gpu.uuid: named[gpu.uuid] for gpu in gpus if gpu.uuid and gpu.uuid in named}
     return {}
-
-
-def _descriptions() -> list[str]:
-    found = []
-    for path in sorted(DRIVER.glob("*/information")):
-        with suppress(OSError):  # a GPU that has fallen off the bus
-            found.append(path.read_text(errors="replace"))
-    return found
 
 
 def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
@@ -82,7 +73,7 @@ def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
             places[_access_key(pid)] = pid
     if _access_key(os.getpid()) in places:  # the driver has applied the same rules to us
         return list(gpus)
-    known, allowed = minors(gpus, _descriptions()), set[str]()
+    known, allowed = minors(gpus, descriptions(DRIVER)), set[str]()
     for pid in places.values():
         with suppress(FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError):
             allowed |= _of_process(pid, gpus, known)
@@ -104,6 +95,8 @@ def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -
     root, files = roots.of_process(pid), {}
     with ExitStack() as held:
         for index, gpu in enumerate(gpus):
+            if known and gpu.uuid not in known:  # unhealthy, and its index may be another GPU's number
+                continue
             minor = known.get(gpu.uuid, index)
             with suppress(OSError):
                 file = held.enter_context(open_path(f"{DEVICES}/nvidia{minor}", root))

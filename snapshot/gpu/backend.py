@@ -51,6 +51,27 @@ class GpuCopyLostError(GpuLostError):
     code = "gpu-copy-lost"
 
 
+class GpuLockCrashedError(GpuLostError):
+    """A process of the job died while the driver was locking it; the job is lost, and no snapshot was made.
+
+    Fix: restore the job from its last snapshot. Users report that driver 610.57 crashes some programs at each
+    lock, so try another driver before you take it again.
+    """
+
+    code = "gpu-lock-crashed"
+
+
+class GpuStateRejectedError(GpuLostError):
+    """The driver has rejected the GPU state that it had just saved; the job is lost. No snapshot was made,
+    because its restore would fail alike.
+
+    Fix: kill the job and restore it from an earlier snapshot. Users report this of GPU memory that was
+    imported from another process: start the job with `cw-snapshot run --gpu`, which refuses such takes.
+    """
+
+    code = "gpu-state-rejected"
+
+
 class GpuProcessStoppedError(CwError):
     """Somebody has stopped processes of the job; their GPU memory is restored once they continue.
 
@@ -132,7 +153,10 @@ class GpuBackend(ABC):
         self._step("pin", limit)
 
     def lock(self, limit: timedelta) -> None:
-        """Finish queued GPU work and block further calls."""
+        """Finish queued GPU work and block further calls.
+
+        :raises GpuLockCrashedError: the driver has crashed a process.
+        """
         self._step("lock", limit)
 
     def checkpoint(self, limit: timedelta) -> None:
@@ -172,6 +196,12 @@ class GpuBackend(ABC):
         :raises GpuLostError: a process could not get its GPU state back. Its threads stay blocked until
             :meth:`end`.
         """
+
+    def rejects_saved_state(self) -> bool:
+        """Return whether the last :meth:`unlock` failed because of the saved GPU state itself, and not for
+        lack of memory or by a fault of this node. No other node would restore that state either.
+        """
+        return False
 
     @abstractmethod
     def state(self) -> Mapping[int, str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,7 @@ from cw_snapshot.snapshot.gpu.backend import (
     DriverFeature,
     GpuBackend,
     GpuCopyLostError,
+    GpuLockCrashedError,
     GpuLostError,
     GpuProcessStoppedError,
     GpuStepFailedError,
@@ -40,6 +42,22 @@ _SINCE = {
 """For each checkpoint feature that we need of NVIDIA's driver, the first CUDA version and driver release that
 have it.
 """
+_SINCE_ON_ARM = (13020, 595)
+"""The same for any checkpoint on arm64. Older drivers lock a process there, and then refuse its checkpoint
+(NVIDIA/cuda-checkpoint#51).
+"""
+_INVALID_VALUE = 1
+_OUT_OF_MEMORY = 2
+_NOT_INITIALIZED = 3
+_OPERATING_SYSTEM = 304
+_NOT_SUPPORTED = 801
+_REPORTED_CAUSES = {
+    ("lock", _NOT_INITIALIZED): "a process that has called cuInit and has no context, such as a launcher",
+    ("checkpoint", _OUT_OF_MEMORY): "a partitioned GPU (MIG)",
+    ("checkpoint", _NOT_SUPPORTED): "drivers before 595 on arm64",
+    ("restore", _INVALID_VALUE): "imported GPU memory, and of a GPU without a replacement",
+}
+"""What users have found behind a call's error (CUresult), where the error's name does not say it."""
 _QUERY_LIMIT = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
 _RESUME_STEPS = ("close", "restore", "back")
@@ -64,7 +82,23 @@ def _failure(process: Mapping[str, Any]) -> str:
         "crashed": f"crashed (signal {process['result']})",
     }[process["outcome"]]
     needs = f"; driver {process['needs_driver']} or newer can" if "needs_driver" in process else ""
-    return f"{process['call']} {reason}{needs}"
+    cause = _REPORTED_CAUSES.get((process["call"], process["result"]))
+    reported = f" (users report that of {cause})" if cause and process["outcome"] == "refused" else ""
+    return f"{process['call']} {reason}{reported}{needs}"
+
+
+def _refused(process: Mapping[str, Any], call: str, result: int) -> bool:
+    """Return whether cw-gpu's answer about a process says that this call of the driver gave this error."""
+    return process["outcome"] == "refused" and (process["call"], process["result"]) == (call, result)
+
+
+def _is_dying(pid: int) -> bool:
+    """Return whether a process is gone, has given up its memory, or writes a core dump."""
+    try:
+        status = procfs.status(pid)
+    except procfs.ProcessGoneError:
+        return True
+    return "VmSize" not in status or status.get("CoreDumping") == "1"
 
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
@@ -215,6 +249,8 @@ class CudaBackend(GpuBackend):
     @classmethod
     def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
         since, release = _SINCE[needs]
+        if platform.machine() == "aarch64":
+            since, release = max((since, release), _SINCE_ON_ARM)
         fix = f"install driver {release} or newer"
         try:
             done = subprocess.run(
@@ -322,6 +358,16 @@ class CudaBackend(GpuBackend):
         if self._guard:
             self._guard.start(self._arenas, self._names(), self.log)
 
+    def lock(self, limit: timedelta) -> None:
+        try:
+            super().lock(limit)
+        except GpuStepFailedError as error:
+            # The error of NVIDIA/cuda-checkpoint#58. With another one, the process had ended by itself.
+            failed = [one["pid"] for one in self._processes if _refused(one, "lock", _OPERATING_SYSTEM)]
+            if any(map(_is_dying, failed)):
+                raise GpuLockCrashedError(evidence=error.evidence) from error
+            raise
+
     def _step(self, name: str, limit: timedelta) -> None:
         if evidence := self._try_step(name, limit):
             raise GpuStepFailedError(step=name, evidence=evidence)
@@ -331,6 +377,9 @@ class CudaBackend(GpuBackend):
             in_copy = self._arenas and any(state in _IN_A_COPY for state in self.state().values())
             lost = GpuCopyLostError if in_copy else GpuLostError
             raise (GpuProcessStoppedError if self._waits else lost)(evidence=evidence)
+
+    def rejects_saved_state(self) -> bool:
+        return any(_refused(process, "restore", _INVALID_VALUE) for process in self._processes)
 
     def state(self) -> Mapping[int, str]:
         return {process["pid"]: process["state"] for process in self._processes}

@@ -1,20 +1,34 @@
 """This machine's GPUs and their memory, from nvidia-smi or, if that is missing, nvidia-ml-py.
 
-Both run in a separate process because the driver may hang.
+Both run in a separate process because the driver may hang. Each GPU is judged by itself, so that a failed one
+hides no other.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from pathlib import Path
+from typing import TypeVar
 
 from cw_snapshot.errors import CwError, ExitCode
 
+_Row = TypeVar("_Row")
+
+DRIVER = Path("/proc/driver/nvidia/gpus")
+"""The NVIDIA driver's folder in /proc, which has a sub-folder for each GPU, named by its PCI address."""
+LAG = timedelta(seconds=3)
+"""How long the driver may still count memory that a process has given up. A user of driver 595 measured about
+a second after a checkpoint.
+"""
 _FIELDS = "uuid,name,memory.total,memory.used,memory.free,mig.mode.current"
 _NVML = """
 import sys
@@ -23,25 +37,38 @@ sys.tracebacklimit = 0
 from pynvml import *
 nvmlInit()
 for number in range(nvmlDeviceGetCount()):
-    gpu, mig = nvmlDeviceGetHandleByIndex(number), 0
-    memory = nvmlDeviceGetMemoryInfo(gpu)
-    with suppress(NVMLError):
-        mig = nvmlDeviceGetMigMode(gpu)[0]
-    sizes = [size >> 20 for size in (memory.total, memory.used, memory.free)]
-    print(nvmlDeviceGetUUID(gpu), nvmlDeviceGetName(gpu), *sizes, "Enabled" if mig else "", sep=", ")
+    uuid, name, mig = "[N/A]", "[N/A]", 0
+    try:
+        gpu = nvmlDeviceGetHandleByIndex(number)
+        uuid = nvmlDeviceGetUUID(gpu)
+        name = nvmlDeviceGetName(gpu)
+        with suppress(NVMLError):
+            mig = nvmlDeviceGetMigMode(gpu)[0]
+        memory = nvmlDeviceGetMemoryInfo(gpu)
+        sizes = [size >> 20 for size in (memory.total, memory.used, memory.free)]
+    except NVMLError as error:
+        sizes = [f"[{error}]".replace(",", ";")] * 3
+    print(uuid, name, *sizes, "Enabled" if mig else "", sep=", ")
 """
 """A Python script that lists the GPUs and their memory through nvidia-ml-py, in the format of `nvidia-smi
 --query-gpu`. Containers may have the driver's library but no nvidia-smi.
 """
 _NVML_PROCESSES = """
+from contextlib import suppress
 from pynvml import *
 nvmlInit()
-for gpu in map(nvmlDeviceGetHandleByIndex, range(nvmlDeviceGetCount())):
-    for process in nvmlDeviceGetComputeRunningProcesses(gpu):
-        size = process.usedGpuMemory
-        print(nvmlDeviceGetUUID(gpu), process.pid, "[N/A]" if size is None else size >> 20, sep=", ")
+for number in range(nvmlDeviceGetCount()):
+    with suppress(NVMLError):
+        gpu = nvmlDeviceGetHandleByIndex(number)
+        for process in nvmlDeviceGetComputeRunningProcesses(gpu):
+            size = process.usedGpuMemory
+            print(nvmlDeviceGetUUID(gpu), process.pid, "[N/A]" if size is None else size >> 20, sep=", ")
 """
-_POLL_SECONDS = 0.5
+_NOT_FOUND = 6
+"""nvidia-smi's exit status for a GPU that does not exist (its manual, RETURN VALUE)."""
+_MOST_GPUS = 16
+"""How many GPUs are asked one by one where the driver's folder in /proc is hidden."""
+_POLL_SECONDS = 0.25
 _LIMIT = timedelta(seconds=60)
 """The time limit for asking the driver about the GPUs and their memory. Without persistence mode, it has to
 start for each query.
@@ -55,8 +82,8 @@ numbers are involved. Without it, a job that fills its GPU would seem to lack a 
 class NoInventoryError(CwError):
     """The GPUs and their free memory can't be queried: {why}.
 
-    Fix: `nvidia-smi` must work for the caller, or the Python package nvidia-ml-py must be installed alongside
-    cw-snapshot.
+    Fix: `nvidia-smi` must work for the caller; if it reports failed GPUs, reset them or reboot the node.
+    Where there is no `nvidia-smi`, install the Python package nvidia-ml-py alongside cw-snapshot.
     """
 
     code = "no-inventory"
@@ -82,6 +109,14 @@ class GpuDevice:
     """Whether processes outside the job have memory on this GPU; `used` then counts only the job's. Set by
     :func:`attribute_to_job`.
     """
+    failure: str = ""
+    """What the driver says in place of the GPU's memory; empty for a healthy GPU. An unhealthy one has no
+    memory used or free, and its `uuid` is empty if nothing tells it.
+    """
+
+    def describe_failure(self) -> str:
+        """Return a line for an error message about an unhealthy GPU."""
+        return f"{self.uuid or 'a GPU'} is unhealthy: {self.failure}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,15 +130,20 @@ class GpuContext:
 
 
 def parse(text: str) -> list[GpuDevice]:
-    """Parse the output of `nvidia-smi --query-gpu`, whose sizes are in MiB.
+    """Parse the output of `nvidia-smi --query-gpu`, whose sizes are in MiB. A GPU with words in place of a
+    size, such as `[GPU requires reset]`, is unhealthy.
 
     :raises ValueError: the lines have another format.
     """
     found = []
     for line in text.splitlines():
         uuid, name, total, used, free, mig = (word.strip() for word in line.split(","))
-        sizes = [int(size) << 20 for size in (total, used, free)]
-        found.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
+        if words := [size for size in (total, used, free) if not size.isdecimal()]:
+            uuid = uuid if uuid.startswith("GPU-") else ""
+            found.append(GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=words[0] or "no answer"))
+        else:
+            sizes = [int(size) << 20 for size in (total, used, free)]
+            found.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
     return found
 
 
@@ -119,11 +159,20 @@ def parse_contexts(text: str) -> list[GpuContext]:
     return found
 
 
-def _query(query: str, script: str) -> str:
-    smi = ["nvidia-smi", query, "--format=csv,noheader,nounits"]
+def _rows(parser: Callable[[str], list[_Row]], text: str) -> list[_Row]:
+    """Parse those lines that are rows. nvidia-smi prints its errors between them."""
+    found = []
+    for line in text.splitlines():
+        with suppress(ValueError):
+            found += parser(line)
+    return found
+
+
+def _query(query: str, script: str, *options: str) -> subprocess.CompletedProcess[str]:
+    smi = ["nvidia-smi", query, "--format=csv,noheader,nounits", *options]
     command = smi if shutil.which("nvidia-smi") else [sys.executable, "-I", "-c", script]
     try:
-        done = subprocess.run(
+        return subprocess.run(
             command,
             capture_output=True,
             text=True,
@@ -133,28 +182,89 @@ def _query(query: str, script: str) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NoInventoryError(why=str(error)) from error
-    if done.returncode:
-        raise NoInventoryError(why=(done.stdout + done.stderr).strip() or f"exit {done.returncode}")
-    return done.stdout
+
+
+def _query_each(query: str) -> list[subprocess.CompletedProcess[str]]:
+    """Ask nvidia-smi about each GPU by its index. With one GPU off the bus, it may refuse to list any."""
+    if not shutil.which("nvidia-smi"):  # our scripts for NVML go on after a failed GPU
+        return []
+    count = len(list(DRIVER.glob("*"))) or _MOST_GPUS
+    with ThreadPoolExecutor(count) as pool:
+        answers = list(pool.map(lambda index: _query(query, "", "-i", str(index)), range(count)))
+    while answers and answers[-1].returncode == _NOT_FOUND:  # a container sees fewer than /proc lists
+        answers.pop()
+    return answers
+
+
+def _complaint(answer: subprocess.CompletedProcess[str]) -> str:
+    return (answer.stdout + answer.stderr).strip() or f"exit {answer.returncode}"
+
+
+def descriptions(driver: Path) -> list[str]:
+    """Return what the driver's folder in /proc says of each GPU, in the order of their PCI addresses."""
+    found = []
+    for path in sorted(driver.glob("*/information")):
+        with suppress(OSError):  # a GPU that has fallen off the bus
+            found.append(path.read_text(errors="replace"))
+    return found
+
+
+def _identify_unhealthy(gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
+    """Return the GPUs with the UUID, model and size that unhealthy ones no longer report. A restore on other
+    GPUs must name a replacement for them too, even if the job left them idle.
+    """
+    if not any(gpu.failure for gpu in gpus):
+        return list(gpus)
+    listed = re.findall(r"^GPU UUID:[ \t]*(GPU-[0-9a-f-]+)$", "\n".join(descriptions(DRIVER)), re.MULTILINE)
+    unclaimed = [uuid for uuid in listed if uuid not in {gpu.uuid for gpu in gpus}]
+    if len(unclaimed) != sum(not gpu.uuid for gpu in gpus):  # some are other containers', or unreadable
+        unclaimed = []
+    healthy = [gpu for gpu in gpus if not gpu.failure]
+    found = []
+    for gpu in gpus:
+        uuid = gpu.uuid or (unclaimed.pop(0) if unclaimed else "")
+        nameless = not gpu.name or gpu.name.startswith("[")
+        alike = [other for other in healthy if nameless or other.name == gpu.name]
+        model = alike[0] if gpu.failure and alike else gpu
+        found.append(replace(gpu, uuid=uuid, name=model.name, total=model.total))
+    return found
 
 
 def read() -> list[GpuDevice]:
-    """Return all GPUs that we may open, in the order of their PCI addresses.
+    """Return all GPUs that we may open, unhealthy ones too, in the order of their PCI addresses.
 
-    :raises NoInventoryError: the GPUs can't be queried.
+    :raises NoInventoryError: no GPU can be queried.
     """
-    try:
-        return parse(_query(f"--query-gpu={_FIELDS}", _NVML))
-    except ValueError as error:
-        raise NoInventoryError(why=str(error)) from error
+    query = f"--query-gpu={_FIELDS}"
+    whole = _query(query, _NVML)
+    if not whole.returncode:
+        with suppress(ValueError):
+            return _identify_unhealthy(parse(whole.stdout))
+    found: list[GpuDevice] = []
+    for answer in [*_query_each(query), whole]:
+        rows = _rows(parse, answer.stdout)
+        found += [row for row in rows if row.uuid and row.uuid not in {gpu.uuid for gpu in found}]
+        if answer is not whole and not any(row.uuid for row in rows):
+            found.append(GpuDevice("", "", 0, 0, 0, failure=_complaint(answer).splitlines()[0]))
+    if not any(gpu.uuid for gpu in found):
+        raise NoInventoryError(why=_complaint(whole))
+    return _identify_unhealthy(found)
 
 
 def contexts() -> list[GpuContext]:
-    """Return the processes that have memory on the GPUs; empty if the driver does not report them."""
+    """Return the processes that have memory on the GPUs; empty if the driver does not report them. Those on
+    an unhealthy GPU may be missing.
+    """
+    query = "--query-compute-apps=gpu_uuid,pid,used_memory"
     try:
-        return parse_contexts(_query("--query-compute-apps=gpu_uuid,pid,used_memory", _NVML_PROCESSES))
-    except (NoInventoryError, ValueError):
+        whole = _query(query, _NVML_PROCESSES)
+        answers = [whole, *(_query_each(query) if whole.returncode else ())]
+    except NoInventoryError:
         return []
+    found: dict[tuple[str, int], GpuContext] = {}
+    for answer in answers:
+        found |= {(one.uuid, one.pid): one for one in _rows(parse_contexts, answer.stdout)}
+    return list(found.values())
 
 
 def attribute_to_job(
@@ -185,10 +295,36 @@ def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[st
     On a GPU that other jobs use too, the job's own use before the move is returned, because the difference
     would include what they did meanwhile.
     """
-    now = {gpu.uuid: gpu.used for gpu in after}
+    now = {gpu.uuid: gpu.used for gpu in after if not gpu.failure}
     return {
         gpu.uuid: gpu.used if gpu.shared else max(0, gpu.used - now.get(gpu.uuid, gpu.used)) for gpu in before
     }
+
+
+def needed_back(before: Sequence[GpuDevice], read: Callable[[], list[GpuDevice]]) -> dict[str, int]:
+    """Return, for each GPU's UUID, the bytes that must be free to copy a job's memory back. Call it right
+    after that memory has moved to the host.
+
+    That is what the job had at the lock, since the driver counts freed memory as used for a while. But where
+    the driver does not list processes, that figure includes other jobs' memory and its own, so as much may
+    never become free. Only then do we wait for :data:`LAG`, and take what has been freed.
+
+    :param before: the job's GPUs at the lock, as :func:`attribute_to_job` returns them.
+    """
+    deadline = time.monotonic() + LAG.total_seconds()
+    found = {gpu.uuid: gpu.used if gpu.shared else 0 for gpu in before}
+    while True:
+        late = time.monotonic() > deadline
+        after = read()
+        freed = released(before, after)
+        free = {gpu.uuid: gpu.free for gpu in after}
+        for gpu in before:
+            whole = fits(gpu.used, max(free.get(gpu.uuid, 0), freed[gpu.uuid]))
+            # The most so far: another job may take the memory as soon as it is free.
+            found[gpu.uuid] = max(found[gpu.uuid], gpu.used if whole else freed[gpu.uuid])
+        if late or all(found[gpu.uuid] == gpu.used for gpu in before):
+            return found
+        time.sleep(_POLL_SECONDS)
 
 
 def fits(needed: int, free: int) -> bool:
@@ -204,8 +340,9 @@ def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str
     if that fails for lack of memory (NVIDIA/cuda-checkpoint#44).
     """
     free = {gpu.uuid: gpu.free for gpu in gpus}
+    failures = {gpu.uuid: gpu.describe_failure() for gpu in gpus if gpu.failure}
     return [
-        f"{uuid}: {size >> 20} MiB are needed, {free.get(uuid, 0) >> 20} MiB are free"
+        failures.get(uuid) or f"{uuid}: {size >> 20} MiB are needed, {free.get(uuid, 0) >> 20} MiB are free"
         for uuid, size in wanted.items()
         if not fits(size, free.get(uuid, 0))
     ]

@@ -7,7 +7,7 @@ CUcheckpointRestoreArgs), and no pairs at all if the job gets the same GPUs.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
 
@@ -34,11 +34,12 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
     """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
     replaces it. It is empty if the job gets the same GPUs, and None if there are too few of a model.
 
-    The job keeps each GPU that is still there. The others are paired in order, which keeps a rank beside its
-    NIC and NUMA node. That order is broken only where the job's memory would not fit; if it fits on no GPU,
-    the caller has to refuse the restore.
+    The job keeps each GPU that is still there, unless it is unhealthy and the job has memory on it. The
+    others are paired in order, which keeps a rank beside its NIC and NUMA node. That order is broken only
+    where the job's memory would not fit; if it fits on no GPU, the caller has to refuse the restore.
     """
-    stay = {old.uuid for old in before} & {new.uuid for new in now}
+    unusable = {old.uuid for old in before if old.needed} & {new.uuid for new in now if new.failure}
+    stay = ({old.uuid for old in before} & {new.uuid for new in now}) - unusable
     found = {uuid: uuid for uuid in stay}
     for model in {(old.name, old.total) for old in before}:
         leaving = [old for old in before if (old.name, old.total) == model and old.uuid not in stay]
@@ -46,9 +47,10 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
         if len(offered) < len(leaving):
             return None
         if len(offered) > len(leaving):  # there is a choice, so leave the neighbours alone
-            offered.sort(key=lambda new: new.used >= BUSY)
+            offered.sort(key=lambda new: (bool(new.failure), new.used >= BUSY))
         found |= _in_order(leaving, offered)
-    return {old.uuid: found[old.uuid] for old in before} if len(found) > len(stay) else {}
+    moved = any(old != new for old, new in found.items())
+    return {old.uuid: found[old.uuid] for old in before} if moved else {}
 
 
 def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
@@ -73,6 +75,21 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
         found[old.uuid] = chosen.uuid
         meant_for = {new: other for new, other in meant_for.items() if other != old}
     return found
+
+
+def name_unhealthy(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> list[GpuDevice]:
+    """Return those of `now` that have a UUID, which a pair needs. On the node of the take, an unhealthy GPU
+    that no longer tells its UUID gets that of a GPU which is missing since then.
+
+    :param node: all GPUs of the node at the take.
+    """
+    named = [new for new in now if new.uuid]
+    nameless = [new for new in now if not new.uuid]
+    missing = [old for old in node if old.uuid not in {new.uuid for new in named}]
+    same_node = len(missing) < len(node)
+    if not same_node or len(missing) != len(nameless):
+        return named
+    return named + [replace(new, uuid=old.uuid) for old, new in zip(missing, nameless, strict=True)]
 
 
 def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:

@@ -9,6 +9,7 @@ model.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -33,7 +34,7 @@ from cw_snapshot.snapshot.gpu.backend import (
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
-from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, guess_job_gpus, pair_gpus
+from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, guess_job_gpus, name_unhealthy, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.restore.arena_restore import RestoredArenas
@@ -42,6 +43,7 @@ from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 
 THREADS_LIMIT = timedelta(seconds=10)
+_POLL_SECONDS = 0.5
 
 
 class GpuNotRestoredError(CwError):
@@ -57,8 +59,8 @@ class GpuNotRestoredError(CwError):
 class GpusDifferError(RestoreRefusedError):
     """The job can't run on the GPUs of this machine; nothing was started.
 
-    Fix: choose a node where the job gets as many GPUs as it had, of the same model and with enough free
-    memory.
+    Fix: choose a node where the job gets as many healthy GPUs as it had, of the same model and with enough
+    free memory.
     """
 
     code = "gpus-differ"
@@ -112,25 +114,51 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
     replaces it; empty if the job gets the same GPUs.
 
     :param now: the GPUs that the restored job may open.
-    :raises GpusDifferError: they are too few, or lack memory.
+    :raises GpusDifferError: they are too few or unhealthy, or lack memory.
     """
+    failures = [gpu.describe_failure() for gpu in now if gpu.failure]
     sizes, own = metadata["gpu"]["bytes"], metadata.get("job_gpus")
     node = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
+    now = name_unhealthy(node, now)
     before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
     if (found := pair_gpus(before, now)) is None:
         evidence = [
             f"the job had: {', '.join(gpu.name for gpu in before)}",
             f"here the job may open: {', '.join(gpu.name for gpu in now) or 'none'}",
+            *failures,
         ]
         if own is None:
             used = sum(gpu.needed > 0 for gpu in node)
             evidence.append(f"this older snapshot names all GPUs of its node; {used} held the job's memory")
         raise GpusDifferError(evidence=evidence)
-    if evidence := gpu_inventory.shortfalls(
-        {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}, now
-    ):
+    busy = [gpu for gpu in before if gpu.needed] or before  # without sizes, any may be the one that it uses
+    targets = {found.get(gpu.uuid, gpu.uuid) for gpu in busy}
+    if evidence := [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]:
+        raise GpusDifferError(evidence=evidence)
+    wanted = {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}
+    if evidence := gpu_inventory.shortfalls(wanted, now):
         raise GpusDifferError(evidence=evidence)
     return found
+
+
+def _choose_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[list[GpuDevice], dict[str, str]]:
+    """Return the GPUs that a job with this root folder may open, and its :func:`_replacements` among them.
+
+    A lack of memory counts only if it lasts. Right after a job has ended, as before its own restore, the
+    driver still shows its memory as used.
+
+    :raises GpusDifferError: they are too few or unhealthy, or lack memory.
+    """
+    deadline = time.monotonic() + gpu_inventory.LAG.total_seconds()
+    while True:
+        late = time.monotonic() > deadline
+        now = gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory())
+        try:
+            return now, _replacements(metadata, now)
+        except GpusDifferError:
+            if late or not any(gpu.used for gpu in now):
+                raise
+        time.sleep(_POLL_SECONDS)
 
 
 def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
@@ -177,8 +205,8 @@ def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str,
     :param metadata: a tree's metadata, or what a migration's source says of a running tree in that form.
     :raises RestoreRefusedError: something is lacking.
     """
-    now = gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory())
-    pairs, gpu = _replacements(metadata, now), metadata["gpu"]
+    now, pairs = _choose_gpus(metadata, root)
+    gpu = metadata["gpu"]
     used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
     if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
         raise GpusDifferError(evidence=divided)

@@ -10,7 +10,6 @@ import re
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
@@ -66,7 +65,7 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     _check_not_traced(pids)
     if pids:
         with suppress(gpu_inventory.NoInventoryError):
-            gpu_inventory.wait_for(gpu_owed.needed_by(pids), timedelta(), CudaBackend.inventory)
+            gpu_inventory.wait_for(gpu_owed.needed_by(pids), gpu_inventory.LAG, CudaBackend.inventory)
         left = gpu_arenas.RecordedArenas(pids)
         try:
             _run_cw_gpu_back(pids, left.arenas)

@@ -33,15 +33,17 @@ from cw_snapshot.snapshot.gpu.backend import (
     GpuBackend,
     GpuLostError,
     GpuProcessStoppedError,
+    GpuStateRejectedError,
     GpuStepFailedError,
     NoGpu,
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import check_no_overlap
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.monitors import TreeMonitors
 from cw_snapshot.snapshot.network.nccl import plugin_control
-from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_findings, sharing_findings
+from cw_snapshot.snapshot.preflight.gpu import driver_findings, gpu_findings, nccl_findings, sharing_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
@@ -102,9 +104,7 @@ class GpuTreeTake(TreeTake):
     """What the processes that use our net plugin over RDMA need of a node."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
-    """For each GPU's UUID, the bytes that the job freed there when its GPU memory moved to the host. As much
-    must be free to copy it back.
-    """
+    """For each GPU's UUID, the bytes that must be free there to copy the job's memory back."""
 
     @cached_property
     def _monitors(self) -> TreeMonitors:
@@ -127,7 +127,9 @@ class GpuTreeTake(TreeTake):
             self._rails = self._rail_requirements(users)
             found += nccl_findings.check_rails(self._rails)
             running = gpu_inventory.contexts()
-            self._gpus = gpu_inventory.attribute_to_job(gpus, running, users)
+            found += driver_findings.check_health(facts, gpus, running)
+            found += driver_findings.check_breakpoints(facts)
+            self._gpus = gpu_inventory.attribute_to_job([gpu for gpu in gpus if gpu.uuid], running, users)
             self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
             found += gpu_findings.check_driver()
             found += self._choose_storage(users, running)
@@ -204,7 +206,11 @@ class GpuTreeTake(TreeTake):
         """Record how much memory the job uses on each of its GPUs. The pause has begun, so to save time the
         list of the job's GPUs is taken from preflight.
         """
-        self._node_gpus = self._gpu.inventory()
+        self._node_gpus = [gpu for gpu in self._gpu.inventory() if gpu.uuid]
+        healthy = {gpu.uuid for gpu in self._node_gpus if not gpu.failure}
+        # Its memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
+        if failed := [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]:
+            raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
         own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
         running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
         self._gpus = gpu_inventory.attribute_to_job(
@@ -219,7 +225,7 @@ class GpuTreeTake(TreeTake):
         if left := self._gpu.find(facts):
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
-        self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
+        self._wanted = gpu_inventory.needed_back(self._gpus, self._gpu.inventory)
         self._held = time.monotonic()
 
     def _leave_to_cw_gpu(self) -> None:
@@ -295,7 +301,8 @@ class GpuTreeTake(TreeTake):
             if self._lost is None:
                 gpu.unlock(self._copy)
         except GpuLostError as error:
-            self._lost = error
+            rejected = gpu.rejects_saved_state() and self._gpus_are_healthy()
+            self._lost = GpuStateRejectedError(evidence=error.evidence) if rejected else error
         except GpuProcessStoppedError as error:
             dismiss = gpu.leave
             self.notes.append(
@@ -313,12 +320,33 @@ class GpuTreeTake(TreeTake):
         if self._guard is not None:
             self._guard.record_gpus(held=False)
 
+    def _gpus_are_healthy(self) -> bool:
+        """Return whether the job's GPUs still answer. If one does not, the driver's errors say nothing about
+        the saved state, and the snapshot is the job's only way on.
+        """
+        try:
+            healthy = {gpu.uuid for gpu in self._gpu.inventory() if not gpu.failure}
+        except NoInventoryError:
+            return False
+        return all(gpu.uuid in healthy for gpu in self._gpus if not gpu.failure)
+
+    def _refuse_rejected_state(self) -> None:
+        """Fail the take if its snapshot could never be restored: as the latest, it would hide a good one."""
+        if isinstance(self._lost, GpuStateRejectedError):
+            lost, self._lost = self._lost, None
+            raise lost
+
+    def streams(self) -> list[TakeStream]:
+        self._refuse_rejected_state()
+        return super().streams()
+
     def kill(self) -> None:
         super().kill()
         gpu, self._gpu = self._gpu, NoGpu()
         gpu.end()  # nothing has to come back, and others may use the GPUs by now
 
     def metadata(self) -> dict[str, Any]:
+        self._refuse_rejected_state()  # a take that stores pages in its pause got its streams earlier
         return super().metadata() | self._gpu_metadata()
 
     def _gpu_metadata(self) -> dict[str, Any]:
@@ -327,7 +355,8 @@ class GpuTreeTake(TreeTake):
             found["gpu"] = {
                 "processes": self._to_restore,
                 "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
-                "bytes": dict(self._wanted),
+                # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
+                "bytes": dict(self._wanted) if any(self._wanted.values()) else self.bytes_by_gpu,
             }
             # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
             found["job_gpus"] = [gpu.uuid for gpu in self._gpus]

@@ -13,6 +13,10 @@
  *                     ` early` for an unlock without its memory, and `CALL RANK RESULT`; questions only then
  * FAKE_CUDA_TOGETHER  a folder: no lock is had before both of two ranks were asked for theirs, as when one waits in
  *                     a collective for the other
+ * FAKE_CUDA_PEERS     a path: while one process is locked or checkpointed, any call for another one hangs (#30). The
+ *                     path is then a link to its pid
+ * FAKE_CUDA_RESTORED  a folder with a file for each pid whose GPU state was restored and not checkpointed since. To
+ *                     kill such a process has hung a user's host (#53)
  * FAKE_CUDA_FAULTS    a file of faults (fake_faults.c)
  */
 #define _GNU_SOURCE
@@ -134,6 +138,37 @@ static int wait_for_peer(int rank, uint32_t limit_ms)
 	return 0;
 }
 
+/* Hangs while another process is locked. With `locks`, this one then counts as locked. */
+static void wait_for_locked_peer(int pid, int locks)
+{
+	const char *link = getenv("FAKE_CUDA_PEERS");
+	char own[16];
+
+	snprintf(own, sizeof(own), "%d", pid);
+	for (; link; usleep(1000)) {
+		char locked[16] = "";
+		if (readlink(link, locked, sizeof(locked) - 1) > 0 ? !strcmp(locked, own) : !locks || !symlink(own, link))
+			return;
+	}
+}
+
+/* Keeps FAKE_CUDA_PEERS and FAKE_CUDA_RESTORED up to date after a call. */
+static void record(int pid, int call, int result)
+{
+	const char *link = getenv("FAKE_CUDA_PEERS"), *folder = getenv("FAKE_CUDA_RESTORED");
+	char path[512];
+
+	if (link && (result ? call == FAKE_LOCK && result != CUDA_ERROR_ILLEGAL_STATE : call == FAKE_UNLOCK))
+		unlink(link);
+	if (!folder || result)
+		return;
+	snprintf(path, sizeof(path), "%s/%d", folder, pid);
+	if (call == FAKE_RESTORE || call == FAKE_COMPLETE_IN)
+		close(open(path, O_CREAT | O_WRONLY | O_CLOEXEC, 0600));
+	if (call == FAKE_CHECKPOINT || call == FAKE_COMPLETE_OUT)
+		unlink(path);
+}
+
 static int has_custom_storage(void)
 {
 	int version;
@@ -152,6 +187,7 @@ static int ask(int pid, int call, const char *name, uint32_t limit_ms)
 	int early = call == FAKE_UNLOCK && process.state == CU_PROCESS_STATE_CHECKPOINTED, halted = stopped(pid);
 	if (call || halted)
 		note(name, process.rank, halted ? "begin stopped" : early ? "begin early" : "begin");
+	wait_for_locked_peer(pid, call == FAKE_LOCK);
 	int result = fake_fault("FAKE_CUDA_FAULTS", name, pid, process.rank);
 	if (!result && call == FAKE_LOCK)
 		result = wait_for_peer(process.rank, limit_ms);
@@ -177,6 +213,7 @@ static int ask(int pid, int call, const char *name, uint32_t limit_ms)
 		result = result ? result : process.result;
 	}
 	close(fd);
+	record(pid, call, result);
 	snprintf(told, sizeof(told), "%d", result);
 	if (call)
 		note(name, process.rank, told);

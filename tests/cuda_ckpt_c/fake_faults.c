@@ -1,12 +1,16 @@
 /* Faults on demand, from a file with lines `CALL RANK ACTION [once]`. RANK -1 is any.
  *
  * Actions: hang, crash, kill, slow, an error number, stop (somebody stops the process just then), or wait (until the
- * file is removed).
+ * file is removed). Two more are what users report:
+ *
+ *   segv    the process dies of SIGSEGV, and the call returns 304 (NVIDIA/cuda-checkpoint#58)
+ *   failed  the call returns 304, and leaves the process in the state FAILED, from which no call leads back
  */
 #include "fake.h"
 
 #include <fcntl.h>
 #include <signal.h>
+#include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -25,6 +29,36 @@ static int due(const char *file, const char *line, int once)
 	if (once && fd >= 0)
 		close(fd);
 	return fd >= 0;
+}
+
+static int open_memory(int pid)
+{
+	char path[32];
+
+	snprintf(path, sizeof(path), "/proc/%d/mem", pid);
+	return open(path, O_RDWR | O_CLOEXEC);
+}
+
+/* Returns when the process has lost its memory: the real call fails because its other end is gone. */
+static void crash(int pid)
+{
+	int fd = open_memory(pid);
+	char byte;
+
+	kill(pid, SIGSEGV);
+	while (pread(fd, &byte, 1, FAKE_AT) == 1)
+		usleep(1000);
+	close(fd);
+}
+
+static void set_failed(int pid)
+{
+	int32_t failed = 3; /* CU_PROCESS_STATE_FAILED */
+	int fd = open_memory(pid);
+
+	if (pwrite(fd, &failed, sizeof(failed), FAKE_AT + offsetof(struct fake_process, state)) != sizeof(failed))
+		abort();
+	close(fd);
 }
 
 int fake_fault(const char *variable, const char *call, int pid, int rank)
@@ -46,13 +80,17 @@ int fake_fault(const char *variable, const char *call, int pid, int rank)
 			abort();
 		if (!strcmp(action, "kill"))
 			kill(pid, SIGKILL);
+		if (!strcmp(action, "segv"))
+			crash(pid);
+		if (!strcmp(action, "failed"))
+			set_failed(pid);
 		if (!strcmp(action, "stop"))
 			kill(pid, SIGSTOP);
 		if (!strcmp(action, "slow"))
 			usleep(300000);
 		while (!strcmp(action, "wait") && !access(path, F_OK))
 			usleep(10000);
-		result = atoi(action);
+		result = !strcmp(action, "segv") || !strcmp(action, "failed") ? 304 : atoi(action);
 	}
 	if (file)
 		fclose(file);

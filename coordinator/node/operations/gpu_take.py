@@ -12,8 +12,14 @@ from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.cost.predict import TreeSize
-from cw_snapshot.snapshot.gpu.backend import GpuCopyLostError
+from cw_snapshot.snapshot.gpu.backend import (
+    GpuCopyLostError,
+    GpuLockCrashedError,
+    GpuLostError,
+    GpuStateRejectedError,
+)
 from cw_snapshot.snapshot.take.arena_take import ArenaTreeTake
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
@@ -94,4 +100,7 @@ class GpuTakeParticipant(TakeParticipant):
 
     def explain(self, error: BaseException) -> BaseException:
         # The job may have crashed by now, but not by its own fault.
-        return error if isinstance(error, GpuCopyLostError) else super().explain(error)
+        by_driver = isinstance(error, GpuCopyLostError | GpuLockCrashedError | GpuStateRejectedError)
+        if not by_driver and isinstance(error, GpuLostError) and self._record and self._job_ended():
+            by_driver = not killed_on_purpose(self._record)  # a process without its GPU soon crashes
+        return error if by_driver else super().explain(error)

@@ -10,7 +10,7 @@ from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import NEEDED, why_no_preload
 from cw_snapshot.snapshot.gpu.inventory import NoInventoryError
-from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_settings
+from cw_snapshot.snapshot.preflight.gpu import driver_findings, gpu_findings, nccl_settings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _UNSET = "leave that variable unset, so that --gpu sets it"
@@ -36,7 +36,7 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 def _check_gpus(start: StartFacts) -> Iterator[Finding]:
     """Yield a refusal if a starting job will use a partitioned GPU (MIG) or the Multi-Process Service (MPS),
     with which NVIDIA's driver can't checkpoint it. The job uses no GPU yet, so we refuse only if all its GPUs
-    are partitioned, or its environment selects MIG or MPS.
+    are partitioned, or its environment selects MIG or MPS. Unhealthy GPUs are judged alike.
     """
     pid, environment = start.placeholder or os.getpid(), start.environment
     try:
@@ -44,6 +44,13 @@ def _check_gpus(start: StartFacts) -> Iterator[Finding]:
     except NoInventoryError as error:
         yield Finding(error.code, Severity.REFUSAL, error.message, fix=error.fix)
         return
+    named = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    unhealthy = [gpu for gpu in gpus if gpu.failure and not gpu.mig]  # MIG may hide a GPU's memory too
+    if unhealthy and (unhealthy == gpus or any(gpu.uuid and gpu.uuid in named for gpu in unhealthy)):
+        what = "the job gets an unhealthy GPU, whose memory the driver can't save"
+        evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
+        fix = "give the job other GPUs, or reset that GPU"
+        yield Finding(driver_findings.UNHEALTHY_CODE, Severity.REFUSAL, what, evidence, fix)
     if all(gpu.mig for gpu in gpus) or "MIG-" in environment.get("CUDA_VISIBLE_DEVICES", ""):
         yield from refusals(gpu_findings.findings((), gpus))
     if "CUDA_MPS_PIPE_DIRECTORY" in environment and (server := gpu_findings.mps_server([pid])):
