@@ -62,7 +62,7 @@ class StackSteps:
         launcher = (*OUR_PYTHON, PROGRAMS / "nvml_users.py", "launch")
         self._ladder("launcher without a context", Training("launcher", [*launcher, *job]))
         torchrun = (self._ladders.torch_python, "-m", "torch.distributed.run", "--standalone", "--no-python")
-        training = Training("torchrun", [*torchrun, *job])
+        training = Training("torchrun", [*torchrun, *job], starts_ranks=True)
         self._do("torchrun: undisturbed", partial(self._jobs.run, training), self._ladders.no_torch)
         self._ladders.snapshot("torchrun: ", training, self._ladders.no_torch)
 
@@ -84,7 +84,9 @@ class StackSteps:
             # The check uses no network, so wandb must not report its errors to its makers.
             settings = ["WANDB_ERROR_REPORTING=false", *(f"{name}={folder}" for name in places)]
             program = (python, "-B", str(PROGRAMS / "with_wandb.py"))
-            training = Training("wandb", ["env", *settings, *program, *self._ladders.job()])
+            command = ["env", *settings, *program, *map(str, self._ladders.job())]
+            # wandb writes on after the take, and does not open its file for appending.
+            training = Training("wandb", command, restore_options=("--files", "rewind"))
             self._monitored("wandb's monitor", training)
 
     def _monitored(self, title: str, training: Training) -> None:

@@ -49,6 +49,9 @@ class Training:
     """The right one for each step, if the job does not check itself."""
     take_options: Sequence[str] = ()
     run_options: Sequence[str] = ("--gpu",)
+    restore_options: Sequence[str] = ()
+    starts_ranks: bool = False
+    """Whether the command starts its ranks itself, as torchrun does."""
 
 
 class Trainings:
@@ -109,7 +112,9 @@ class Trainings:
             self.stop()
             self._current, self._snapshot = training, ""
             self._id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
-            where = ["--nproc-per-node", str(training.ranks), *_on(training.nodes)]
+            self._sound = False
+            ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
+            where = [*ranks, *_on(training.nodes)]
             self.command("run", "--job-id", self._id, *training.run_options, *where, "--", *training.command)
             self.goes_on(1)
         self._sound = False
@@ -200,7 +205,8 @@ class Trainings:
         self._sound = False
         self._kill()
         begun = time.monotonic()
-        self.command("restore", self._snapshot, *_on([*training.nodes[1:], *training.nodes[:1]]))
+        where = _on([*training.nodes[1:], *training.nodes[:1]])
+        self.command("restore", self._snapshot, *training.restore_options, *where)
         facts["seconds"] = round(time.monotonic() - begun, 2)
         self.goes_on()
 

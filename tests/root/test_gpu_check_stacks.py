@@ -14,8 +14,10 @@ import pytest
 
 from cw_snapshot.coordinator.gpu_check import device_groups
 from cw_snapshot.snapshot.native import native_dir
-from tests import real_nccl
+from tests import fake_cudart, real_nccl
+from tests.build import compile_c
 from tests.fake_gpu import GPU, OTHER_GPU
+from tests.monitors import programs as monitor_programs
 from tests.root.test_gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
 
 pytestmark = pytest.mark.root
@@ -66,10 +68,11 @@ def whole_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def nvml(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(
-        "LD_LIBRARY_PATH", f"{os.environ['LD_LIBRARY_PATH']}:{real_nccl.libraries()[0].parent}"
-    )
+def nvml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder with the stand-ins for NVML and for `nvidia-smi -l`."""
+    folder = monitor_programs.build(tmp_path / "monitors")
+    monkeypatch.setenv("LD_LIBRARY_PATH", f"{os.environ['LD_LIBRARY_PATH']}:{folder}")
+    return folder
 
 
 @pytest.fixture
@@ -91,26 +94,25 @@ def test_a_graph_that_the_driver_forgets() -> None:
 
 
 @slow
-@real_nccl.needed
 @pytest.mark.usefixtures("nvml")
-def test_a_launcher_without_a_context() -> None:
+@pytest.mark.parametrize("fault", ["", "lock -1 304"], ids=["works", "the lock fails"])
+def test_a_launcher_without_a_context(fault: str) -> None:
+    Path("faults").write_text(f"{fault}\n")
     steps = check("--only=torchrun")
-    assert not judged(steps, "FAILED")
-    assert (
-        steps["launcher without a context: held and brought back"]["facts"]["held"]["state"]
-        == ["checkpointed"] * 2
-    )
+    title = "launcher without a context"
+    assert judged(steps, "FAILED").keys() == (steps_of(title, *DISTURBED) if fault else set())
+    if not fault:
+        assert steps[f"{title}: held and brought back"]["facts"]["held"]["state"] == ["checkpointed"] * 2
 
 
 @slow
 @real_nccl.needed
 @pytest.mark.parametrize("fault", ["", "lock -1 304"], ids=["works", "the lock fails"])
 def test_torchrun(torch: str, fault: str) -> None:
-    expected = steps_of("launcher without a context", *DISTURBED) | steps_of("torchrun", *DISTURBED[1:])
-    if fault:
-        assert failed(fault, "--only=torchrun", torch).keys() == expected
-    else:
-        assert expected < passed("--only=torchrun", torch).keys()
+    Path("faults").write_text(f"{fault}\n")
+    steps = check("--only=torchrun", torch)
+    verdicts = [steps[f"torchrun: {name}"]["verdict"] for name in ("undisturbed", *DISTURBED[1:])]
+    assert verdicts == (["ok", "FAILED", "FAILED"] if fault else ["ok"] * 3), judged(steps, "FAILED")
 
 
 @slow
@@ -131,14 +133,10 @@ def test_torch_with_nccl_on_a_driver_that_fails(torch: str) -> None:
 
 @slow
 @pytest.mark.parametrize("leaks", [False, True], ids=["works", "NVML keeps its files"])
-def test_monitors(leaks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_monitors(leaks: bool, nvml: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """wandb's is among them after `scripts/stacks --install`."""
-    from tests.monitors import programs as monitor_programs
-
-    programs = monitor_programs.build(tmp_path / "monitors")
     smi = Path("nvidia-smi")
-    smi.write_text(smi.read_text().replace("*driver_", f"-l) exec {programs}/smi GPU 200 ;;\n*driver_"))
-    monkeypatch.setenv("LD_LIBRARY_PATH", f"{os.environ['LD_LIBRARY_PATH']}:{programs}")
+    smi.write_text(smi.read_text().replace("*driver_", f"-l) exec {nvml}/smi GPU 200 ;;\n*driver_"))
     monkeypatch.delenv("PYTHONPATH")
     titles = ["a child and a thread that poll NVML", "nvidia-smi as a child"]
     titles += ["wandb's monitor"] * WITH_WANDB.exists()
@@ -169,7 +167,13 @@ def test_mapped_memory_that_the_driver_refuses() -> None:
 @slow
 @real_nccl.needed
 @pytest.mark.parametrize("fault", ["", "checkpoint -1 801"], ids=["works", "the driver refuses"])
-def test_torchs_expandable_segments(torch: str, fault: str) -> None:
+def test_torchs_expandable_segments(
+    torch: str, fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library = compile_c(
+        [fake_cudart.HERE / "entry_points.c"], tmp_path / "entry_points.so", "-shared", "-fPIC"
+    )
+    monkeypatch.setenv("LD_PRELOAD", str(library))
     expected = steps_of("torch's expandable segments", *DISTURBED)
     if fault:
         assert failed(fault, "--only=expandable", torch).keys() == expected
