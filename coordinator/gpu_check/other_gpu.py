@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.gpu_check.questions import Facts
 from cw_snapshot.coordinator.gpu_check.trainings import Training
 from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu import access as gpu_access
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
@@ -26,7 +27,7 @@ from cw_snapshot.snapshot.kernel import cgroups
 
 
 def equal_pair(gpus: Sequence[GpuDevice], visible: str | None) -> tuple[GpuDevice, GpuDevice] | None:
-    """Return the first two GPUs of one model.
+    """Return the first two healthy GPUs of one model.
 
     :param visible: CUDA_VISIBLE_DEVICES, with which the user keeps the check off the other GPUs.
     """
@@ -34,7 +35,7 @@ def equal_pair(gpus: Sequence[GpuDevice], visible: str | None) -> tuple[GpuDevic
         names = [name.strip() for name in visible.split(",")]
         uuids = tuple(name for name in names if name.startswith("GPU-"))
         gpus = [gpu for index, gpu in enumerate(gpus) if str(index) in names or gpu.uuid.startswith(uuids)]
-    pairs = itertools.combinations(gpus, 2)
+    pairs = itertools.combinations([gpu for gpu in gpus if not gpu.failure], 2)
     return next(((a, b) for a, b in pairs if (a.name, a.total) == (b.name, b.total)), None)
 
 
@@ -64,10 +65,7 @@ def run(ladders: Ladders) -> None:
 
 def _minors(gpus: Sequence[GpuDevice]) -> Mapping[str, int]:
     """Return the N of each GPU's /dev/nvidiaN. Where the driver does not say it, the index is a guess."""
-    descriptions = []
-    for path in sorted(gpu_access.DRIVER.glob("*/information")):
-        with suppress(OSError):
-            descriptions.append(path.read_text(errors="replace"))
+    descriptions = gpu_inventory.descriptions(gpu_inventory.DRIVER)
     return gpu_access.minors(gpus, descriptions) or {gpu.uuid: index for index, gpu in enumerate(gpus)}
 
 

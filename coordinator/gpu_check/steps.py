@@ -237,6 +237,8 @@ class DriverSteps:
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
         self._ladders.gpus = gpus
+        if unhealthy := [gpu.describe_failure() for gpu in gpus if gpu.failure]:
+            raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
         host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         self._ladders.mib = facts["mib"] = (
             min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20

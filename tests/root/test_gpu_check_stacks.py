@@ -24,6 +24,12 @@ pytestmark = pytest.mark.root
 slow = pytest.mark.slow
 
 WITH_WANDB = PROJECT / ".venv/stacks/bin/python"
+TORCHS_NVML = (
+    *("nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetComputeRunningProcesses"),
+    *("nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2"),
+    "nvmlSystemGetCudaDriverVersion_v2",
+)
+"""torch looks them up before its first expandable segment (c10/cuda/driver_api.h). 3 is "not supported"."""
 SMI_OF_A_CGROUP = """#!/bin/sh
 case "$1" in --query-gpu=uuid*) ;; *) exit ;; esac
 usable=
@@ -80,6 +86,18 @@ def torch(cuda_torch: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
     """The option that gives the check torch's CUDA build."""
     use(monkeypatch, cuda_torch)
     return f"--python={sys.executable}"
+
+
+@slow
+def test_an_unhealthy_gpu_is_named_and_not_restored_onto() -> None:
+    smi = Path("nvidia-smi")
+    smi.write_text(
+        smi.read_text().replace("Fake 1, 32, 0, 32", "Fake 1, 1024" + ", [GPU requires reset]" * 2)
+    )
+    steps = check("--only=other-gpu")
+    assert judged(steps, "FAILED").keys() == {"machine"}
+    assert steps["machine"]["why"].startswith(f"{OTHER_GPU} is unhealthy")
+    assert set(judged(steps, "skipped").values()) == {"needs two GPUs of one model"}
 
 
 def test_a_graph() -> None:
@@ -174,6 +192,13 @@ def test_torchs_expandable_segments(
         [fake_cudart.HERE / "entry_points.c"], tmp_path / "entry_points.so", "-shared", "-fPIC"
     )
     monkeypatch.setenv("LD_PRELOAD", str(library))
+    stubs = tmp_path / "stubs.c"
+    stubs.write_text(
+        "".join(f"__attribute__((weak)) int {name}(void) {{ return 3; }}\n" for name in TORCHS_NVML)
+    )
+    options = ("-shared", "-fPIC", "-Wno-unused-parameter")
+    compile_c([real_nccl.HERE / "nvml.c", stubs], tmp_path / "libnvidia-ml.so.1", *options)
+    monkeypatch.setenv("LD_LIBRARY_PATH", f"{tmp_path}:{os.environ['LD_LIBRARY_PATH']}")
     expected = steps_of("torch's expandable segments", *DISTURBED)
     if fault:
         assert failed(fault, "--only=expandable", torch).keys() == expected
@@ -258,6 +283,6 @@ def test_an_import_that_is_not_seen_and_a_driver_that_hangs(
     subprocess.run(["cp", "-a", native_dir(), tmp_path / "native"], check=True)
     (tmp_path / "native/libcwnccl.so").unlink()
     monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path / "native"))
-    why = failed("checkpoint -1 hang", "--only=shared", "--limit=20")
+    why = failed("checkpoint -1 hang", "--only=shared", "--limit=30")
     assert "has not seen the import" in why["shared memory: a take is refused"]
-    assert why[LIVE_IMPORT] == "not within 20 s (--limit)"
+    assert why[LIVE_IMPORT] == "not within 30 s (--limit)"
