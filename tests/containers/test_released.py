@@ -1,4 +1,4 @@
-"""Containers of the last release migrate once all agents are upgraded, and are refused until then."""
+"""Containers of the second release migrate once all agents are upgraded, and are refused until then."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.engine import eventually
 from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 from tests.lab.faulty import FAULTS
-from tests.release.conftest import newest  # noqa: F401
+from tests.release.conftest import second  # noqa: F401
 from tests.release.installation import TODAY, Command, Installation
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -47,8 +47,8 @@ def pods(engine, make_lab, podman) -> MixedPods:  # noqa: F811
 
 
 @pytest.fixture
-def released(lasting: Path, newest: Path) -> Path:  # noqa: F811
-    return Installation(lasting, newest).python
+def released(lasting: Path, second: Path) -> Path:  # noqa: F811
+    return Installation(lasting, second).python
 
 
 def assert_released(source: Path, *boxes: Box) -> None:
@@ -56,13 +56,13 @@ def assert_released(source: Path, *boxes: Box) -> None:
         assert filecmp.cmp(f"/proc/{box.pid}/exe", source / "cw_snapshot/native/cw-standby", shallow=False)
 
 
-def test_released_standbys_give_and_receive_trees(pods, released, newest, undisturbed):  # noqa: F811
+def test_released_standbys_give_and_receive_trees(pods, released, second, undisturbed):  # noqa: F811
     pods.serve(released, "n1", "n2", "n3")
     first, old = pods.rank("n1", 0), pods.rank("n2", 1)
     pods.wait_steps(3)
     new = pods.waiting("n3", pods.rank("n3", 1))
     pods.serve(TODAY, "n1", "n2", "n3")
-    assert_released(newest, first, old, new)
+    assert_released(second, first, old, new)
 
     pods.waiting("n3", new)
     words = ("train", "--from", "n2", "--to", "n3", "--state-dir", pods.state("n1"))

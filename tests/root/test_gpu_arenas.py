@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from tests import fake_gpu
 from tests.engine import Engine, eventually, whole_lines
 from tests.fake_gpu import uuid
-from tests.release.conftest import newest, oldest  # noqa: F401
+from tests.release.conftest import oldest, second  # noqa: F401
 from tests.release.installation import Command, Installation
 from tests.root.test_gpu_job import RANKS, GpuEngine
 from tests.root.test_gpu_memory import GPU_MIB, MIB, gpu_job, in_use  # noqa: F401
@@ -161,7 +161,7 @@ def test_a_drill(gpus: Arenas) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", ["oldest", "newest"])
+@pytest.mark.parametrize("release", ["oldest", "second"])
 def test_older_releases_refuse_the_snapshot(
     gpus: Arenas, release: str, lasting: Path, request: pytest.FixtureRequest
 ) -> None:
