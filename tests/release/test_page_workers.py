@@ -31,10 +31,10 @@ def test_the_release_stores_and_restores_through_todays_workers(
     def with_todays_workers(*words: str) -> None:
         started.write_text("")
         command = (released.python, "-I", "-c", _STARTING_ANOTHER_PYTHON, python, *words)
-        output_of(*command, env=engine.environment | {"CW_SNAPSHOT_PAGE_WORKER_SIZE": "1"})
+        output_of(*command, env=engine.environment | {"CW_SNAPSHOT_PAGE_WORKER_SIZE": "1M"})
         assert "page_workers.main" in started.read_text()
 
-    released("run", "--job-id", "job", "--", *COUNTER)
+    released("run", "--job-id", "job", "--", *COUNTER[:-1], f"$large = 1 x 4e6; {COUNTER[-1]}")
     assert_counts_on(engine, 1)
     with_todays_workers("take", "job", "--stop")
     with_todays_workers("restore", "latest:job")
