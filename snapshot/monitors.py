@@ -18,6 +18,7 @@ from datetime import timedelta
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
+from cw_snapshot.snapshot.gpu.forks import has_driver_thread
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -34,7 +35,6 @@ _SOCKET_LIMIT = timedelta(seconds=1)
 """How long a process may have device files and no control socket, as between a vfork and its exec."""
 _POLL = timedelta(milliseconds=10)
 _STOP_TRIES = 3
-_DRIVER_THREAD = re.compile(r"cuda[0-9a-f]{11}")
 _MAX_REASON = 200
 _PROGRAM_WORDS = 4
 """How many words of a command line may name the program, as in `python -u -m deepspeed.launcher.launch`."""
@@ -163,16 +163,6 @@ def _has_devices(pid: int, *, mapped: bool = False) -> bool:
     return any(name.startswith(CudaBackend.devices) for name in names)
 
 
-def _has_driver_thread(pid: int) -> bool:
-    """Return whether a process has the thread that cuInit starts. Asking the driver would take seconds."""
-    with suppress(procfs.ProcessGoneError):
-        for tid in procfs.thread_ids(pid):
-            with suppress(procfs.ProcessGoneError):
-                if _DRIVER_THREAD.fullmatch(procfs.read_stat(tid).comm):
-                    return True
-    return False
-
-
 def _evidence(obstacles: Mapping[int, str], what: str) -> list[str]:
     lines = []
     for pid, why in obstacles.items():
@@ -207,7 +197,7 @@ class TreeMonitors:
 
         :raises MonitorKeepsGpuError: a process did not close them.
         """
-        pending = [pid for pid in CudaBackend.find(facts) if not _has_driver_thread(pid)]
+        pending = [pid for pid in CudaBackend.find(facts) if not has_driver_thread(pid)]
         monitors = set(pending)
         while pending:
             try:

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <array>
+#include <cstddef>
 #include <cstdint>
 
 namespace cwsnap::nvml {
@@ -13,8 +14,11 @@ enum Result { kSuccess = 0, kTimeout = 10, kLibraryNotFound = 12, kFunctionNotFo
 // The arguments of any function. Those of nvml.h have up to six, all integers or pointers. nvidia-smi's private
 // table also has a function like printf.
 struct Arguments {
-  std::array<Word, 24> words;
-  std::array<double, 8> floats;
+  static constexpr size_t kWords = 24;
+  static constexpr size_t kFloats = 8;  // as many as have registers
+
+  std::array<Word, kWords> words;
+  std::array<double, kFloats> floats;
 
   template <typename Type>
   Type* pointer(size_t position) const {

@@ -102,16 +102,23 @@ __attribute__((noinline)) Word call_thunk(size_t number, const void* caller, Wor
   return call(*thunk_targets[number], read_arguments(first, rest), caller);
 }
 
-// The body of an entry point. There are over a thousand, so it is as small as can be.
-#define CW_NVML_FORWARD(to, which)                                    \
-  va_list rest;                                                       \
-  va_start(rest, first);                                              \
+// There are over a thousand entry points. GCC would need seconds to optimize them, and gain nothing.
+#ifdef __clang__
+#define CW_NVML_ENTRY_POINT __attribute__((no_sanitize_address))
+#else
+#define CW_NVML_ENTRY_POINT __attribute__((no_sanitize_address, optimize("O0")))
+#endif
+
+// The body of an entry point.
+#define CW_NVML_FORWARD(to, which)                                         \
+  va_list rest;                                                            \
+  va_start(rest, first);                                                   \
   const Word result = to(which, __builtin_return_address(0), first, rest); \
-  va_end(rest);                                                       \
+  va_end(rest);                                                            \
   return result;
 
 template <size_t kNumber>
-__attribute__((no_sanitize_address)) Word thunk(Word first, ...) {
+CW_NVML_ENTRY_POINT Word thunk(Word first, ...) {
   CW_NVML_FORWARD(call_thunk, kNumber)
 }
 
@@ -181,8 +188,8 @@ __attribute__((constructor)) void find_next_fork() {
 }  // namespace
 
 Word invoke(void* function, const Arguments& arguments) {
-  return pass_arguments(function, arguments, std::make_index_sequence<std::tuple_size_v<decltype(Arguments::words)>>(),
-                        std::make_index_sequence<std::tuple_size_v<decltype(Arguments::floats)>>());
+  return pass_arguments(function, arguments, std::make_index_sequence<Arguments::kWords>(),
+                        std::make_index_sequence<Arguments::kFloats>());
 }
 
 void* replace(const char* name, void* real) {
@@ -241,15 +248,16 @@ std::string unknown_use() {
 
 }  // namespace cwsnap::nvml
 
-#define X(name)                                                                     \
-  CW_EXPORT __attribute__((no_sanitize_address)) uintptr_t name(uintptr_t first, ...) { \
-    using namespace cwsnap::nvml;                                                   \
-    static Export exported{#name};                                                  \
-    CW_NVML_FORWARD(call_export, exported)                                          \
+#define X(name)                                                        \
+  CW_EXPORT CW_NVML_ENTRY_POINT uintptr_t name(uintptr_t first, ...) { \
+    using namespace cwsnap::nvml;                                      \
+    static Export exported{#name};                                     \
+    CW_NVML_FORWARD(call_export, exported)                             \
   }
 #include "exported_names.h"
 #undef X
 #undef CW_NVML_FORWARD
+#undef CW_NVML_ENTRY_POINT
 
 CW_EXPORT pid_t fork() noexcept {
   using namespace cwsnap::nvml;

@@ -8,6 +8,7 @@ what to do about a child that keeps them.
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -29,6 +30,7 @@ _RELEASE_LIMIT = timedelta(seconds=5)
 needs milliseconds, or tenths of a second if the driver's memory is not cached.
 """
 _POLL = timedelta(milliseconds=10)
+_DRIVER_THREAD = re.compile(r"cuda[0-9a-f]{11}")
 _STAT_FLAGS = 6
 """The place of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
 _PF_FORKNOEXEC = 0x40
@@ -63,6 +65,18 @@ def _is_releasing_gpu(one: ProcessInfo) -> bool:
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - born
         return age < _RELEASE_LIMIT.total_seconds() and has_library(one) and not _keeps_gpu(one)
     return True  # the next look leaves it out
+
+
+def has_driver_thread(pid: int) -> bool:
+    """Return whether a process has the thread that cuInit starts; a forked child has not. Asking the driver
+    would take seconds.
+    """
+    with suppress(procfs.ProcessGoneError):
+        for tid in procfs.thread_ids(pid):
+            with suppress(procfs.ProcessGoneError):
+                if _DRIVER_THREAD.fullmatch(procfs.read_stat(tid).comm):
+                    return True
+    return False
 
 
 def has_not_executed(pid: int) -> bool:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,14 +16,13 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
+from cw_snapshot.snapshot.gpu.forks import has_driver_thread
 from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.timing import gpu_copy_limit
 from cw_snapshot.snapshot.work_folder import registration_lock
-
-_DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
 
 
 class GpuHeldError(CwError):
@@ -42,13 +40,7 @@ def cuda_processes(tree: Tree) -> list[int]:
     """Return the pids of the tree's processes that have initialized CUDA, recognized by the driver's thread.
     They count even if they have no GPU open right now.
     """
-    found = []
-    for member in tree.living:
-        with suppress(procfs.ProcessGoneError):
-            names = [procfs.read_stat(tid).comm for tid in procfs.thread_ids(member.pid)]
-            if any(map(_DRIVERS_THREAD.fullmatch, names)):
-                found.append(member.pid)
-    return found
+    return [member.pid for member in tree.living if has_driver_thread(member.pid)]
 
 
 def restore_gpu_state(tree: Tree) -> list[int]:
