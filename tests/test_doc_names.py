@@ -16,7 +16,7 @@ FOLDERS = (
     *("lab", "same_step", "scripts", "snapshot", "storage", "tensors", "tests"),
     *(folder.name for folder in PROJECT.glob("*_c")),
 )
-FOREIGN = {"train.py", "cuda.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"}
+FOREIGN = {"train.py", "cuda.h", "nvml.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"}
 """Files of the user, of other projects, and of an export."""
 
 _FENCED = re.compile(r"(?ms)^```.*?^```")
