@@ -38,6 +38,7 @@ def data_loader():
 
 def with_wandb(media=False):
     import wandb
+    import wandb_file
 
     losses = []
     with wandb.init(mode="offline", project="programs") as run:
@@ -47,27 +48,11 @@ def with_wandb(media=False):
         if media:
             run.log({"table": wandb.Table(["loss"], [[loss]])})  # staged in a temporary folder
     (log,) = Path("wandb").glob("offline-run-*/*.wandb")
-    assert list(wandb_losses(log.read_bytes())) == losses
+    assert wandb_file.read(log)["losses"] == losses
 
 
 def with_wandb_media():
     with_wandb(media=True)
-
-
-def wandb_losses(log):
-    """Read a run's file: LevelDB's log format behind a header of 7 bytes."""
-    from wandb.proto.wandb_internal_pb2 import Record
-
-    at, record = 7, b""
-    while at < len(log):
-        size, kind = int.from_bytes(log[at + 4 : at + 6], "little"), log[at + 6]
-        record += log[at + 7 : at + 7 + size]
-        at += 7 + size
-        if (padding := -at % 32768) < 7:
-            at += padding
-        if kind in (1, 4):  # a whole record, or its last part
-            items, record = Record.FromString(record).history.item, b""
-            yield from (float(i.value_json) for i in items if "loss" in (i.key, *i.nested_key))
 
 
 def with_mlflow():
