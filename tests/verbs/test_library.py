@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -162,6 +163,27 @@ def test_a_newer_nccl_that_asks_for_a_verb(job: Job, tmp_path: Path, text: str, 
     first, *said = job("", f"NEWER_NCCL={newer}")
     assert first == ("off without us" if lacking else "on with us")
     assert f"InfiniBand stays off: this NCCL asks for {text}," in said[0] if lacking else not said
+
+
+def test_damaged_section_headers_crash_no_job(job: Job, tmp_path: Path) -> None:
+    """The loader does not read them, so such an NCCL still runs."""
+    (source := tmp_path / "newer.c").write_text(
+        'const char *name = "nccl"; int ncclGetVersion(int *version) { return *version = 29900, 0; }'
+    )
+    newer = compile_c([source], tmp_path / "newer.so", "-shared", "-fPIC")
+    whole = newer.read_bytes()
+    headers = int.from_bytes(whole[40:48], "little")  # e_shoff
+    chance = random.Random(1)  # noqa: S311
+    verdicts = set()
+    for _ in range(30):
+        damaged = bytearray(whole)
+        for place in chance.sample(range(headers, len(whole)), chance.choice([4, 40, 400])):
+            damaged[place] = chance.randrange(256)
+        newer.write_bytes(damaged)
+        first, *said = job("", f"NEWER_NCCL={newer}")
+        assert first == "on with us" or "can't be searched" in said[0]
+        verdicts.add(first)
+    assert len(verdicts) == 2
 
 
 def test_a_plugin_that_nccl_would_find_by_itself(job: Job, built: Path, tmp_path: Path) -> None:
