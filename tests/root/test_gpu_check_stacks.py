@@ -27,9 +27,9 @@ WITH_WANDB = PROJECT / ".venv/stacks/bin/python"
 TORCHS_NVML = (
     *("nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetComputeRunningProcesses"),
     *("nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2"),
-    "nvmlSystemGetCudaDriverVersion_v2",
+    *("nvmlSystemGetCudaDriverVersion_v2", "nvmlDeviceGetGpuFabricInfoV"),
 )
-"""torch looks them up before its first expandable segment (c10/cuda/driver_api.h). 3 is "not supported"."""
+"""torch looks them up before its first expandable segment (c10/cuda/driver_api.h). Their stubs do nothing."""
 SMI_OF_A_CGROUP = """#!/bin/sh
 case "$1" in --query-gpu=uuid*) ;; *) exit ;; esac
 usable=
@@ -193,10 +193,10 @@ def test_torchs_expandable_segments(
     )
     monkeypatch.setenv("LD_PRELOAD", str(library))
     stubs = tmp_path / "stubs.c"
-    stubs.write_text(
-        "".join(f"__attribute__((weak)) int {name}(void) {{ return 3; }}\n" for name in TORCHS_NVML)
-    )
-    options = ("-shared", "-fPIC", "-Wno-unused-parameter")
+    stub = '__attribute__((weak)) int stub_{0}(void) __asm__("{0}"); int stub_{0}(void) {{ return 0; }}\n'
+    stubs.write_text("".join(map(stub.format, TORCHS_NVML)))
+    # The stand-in answers that call with an error, which torch does not bear.
+    options = ("-shared", "-fPIC", "-Wno-unused-parameter", "-DnvmlDeviceGetGpuFabricInfoV=unused")
     compile_c([real_nccl.HERE / "nvml.c", stubs], tmp_path / "libnvidia-ml.so.1", *options)
     monkeypatch.setenv("LD_LIBRARY_PATH", f"{tmp_path}:{os.environ['LD_LIBRARY_PATH']}")
     expected = steps_of("torch's expandable segments", *DISTURBED)
