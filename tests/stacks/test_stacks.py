@@ -103,3 +103,11 @@ def test_deepspeed_under_its_launcher(job: Training, first: str, second: str) ->
     job.kill_and_restore(second)
     job.take_and_train_on()
     job.assert_undisturbed()
+
+
+def test_lightning_with_the_ranks_that_it_starts(job: Training) -> None:
+    job.start("n1", PYTHON, JOBS / "with_lightning.py")
+    job.take_and_train_on()
+    job.kill_and_restore("n3")
+    job.take_and_train_on()
+    job.assert_undisturbed()
