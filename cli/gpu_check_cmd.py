@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from pathlib import Path
 
@@ -41,7 +42,6 @@ def _existing(option: str, path: Path | None) -> Path | None:
 )
 @click.option(
     "--python",
-    default="python3",
     metavar="PROGRAM",
     help="The Python of your jobs, from 3.9 on. Its torch, NCCL and wandb are used if it has them (python3).",
 )
@@ -56,11 +56,11 @@ def _existing(option: str, path: Path | None) -> Path | None:
 )
 @click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
 @click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
-@click.option("--force", is_flag=True, help="Replace the page if it exists.")
+@click.option("--force", is_flag=True, help="Replace the page or archive if it exists.")
 def gpu_check_command(
     context: CommandContext,
     only: tuple[str, ...],
-    python: str,
+    python: str | None,
     nccl: Path | None,
     libcuda: Path | None,
     nodes: list[str] | None,
@@ -90,14 +90,21 @@ def gpu_check_command(
         raise UsageError(what="--nodes needs --cluster, and --work with a folder that all nodes share")
     if limit <= 0:
         raise UsageError(what="--limit must be positive")
+    # Otherwise a typing mistake would only skip steps, and waste the time for which the node was drained.
+    if python and not shutil.which(python):
+        raise UsageError(what=f"{python}, which --python names, is not a program that can be run")
+    if work and work.exists() and not work.is_dir():
+        raise UsageError(what=f"{work}, which --work names, is not a folder")
     page = page_file(output, "cw-snapshot-gpu-check.html", force=force)
     archive = absolute(archive or time.strftime(ARCHIVE_NAME, time.gmtime()))
     if archive.is_dir() or not archive.parent.is_dir():
         raise UsageError(what=f"--archive must name a file in a folder that exists, not {archive}")
+    if archive.exists() and not force:
+        raise UsageError(what=f"{archive} exists: --force replaces it, --archive writes elsewhere")
     options = GpuCheckOptions(
         archive=archive,
         only=only,
-        python=python,
+        python=python or "python3",
         nccl=_existing("--nccl", nccl),
         libcuda=_existing("--libcuda", libcuda),
         work=_existing("--work", work),

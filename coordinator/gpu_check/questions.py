@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -97,10 +97,23 @@ def chosen(only: Collection[str]) -> list[str]:
 def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list[Finding]]:
     """Return a finding for each group, by part."""
     found: dict[str, list[Finding]] = {part: [] for part in PARTS}
+    machine_failed = any(step.group == BEFORE and step.verdict == "FAILED" for step in steps)
     for group in groups:
-        own = [step for step in steps if step.group == group]
-        found[QUESTIONS[group].part].append(_answer(group, own))
+        finding = _answer(group, [step for step in steps if step.group == group])
+        # On such a machine a failure says nothing about the feature, so the feature's own fix would mislead.
+        if machine_failed and group != BEFORE and finding.severity is Severity.REFUSAL:
+            finding = replace(finding, fix="mend the machine first, and run the check again")
+        found[QUESTIONS[group].part].append(finding)
     return {part: findings for part, findings in found.items() if findings}
+
+
+def _shortened(reason: str) -> str:
+    """Return a reason as one line. Both ends are kept, because a traceback names its error last."""
+    line = " ".join(reason.split())
+    if len(line) <= _LONGEST_REASON:
+        return line
+    half = _LONGEST_REASON // 2
+    return f"{line[:half]} ... {line[-half:]}"
 
 
 def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
@@ -110,7 +123,7 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
     again = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
     if failed := [step for step in steps if step.verdict == "FAILED"]:
         # Each step adds one thing to the one before, so the first failure is nearest to the cause.
-        evidence = f"{failed[0].name}: {' '.join(failed[0].why.split())[:_LONGEST_REASON]}"
+        evidence = f"{failed[0].name}: {_shortened(failed[0].why)}"
         what = f"{question.title}: {len(failed)} of {len(steps)} steps failed"
         return Finding(code, Severity.REFUSAL, what, evidence, question.fix)
     if unfinished := [step.name for step in steps if step.verdict == "not done"]:

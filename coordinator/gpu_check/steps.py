@@ -267,6 +267,10 @@ class DriverSteps:
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
         if failed := [f["what"] for f in findings if f["severity"] == "refusal"]:
             raise StepFailedError("; ".join(failed))
+        # `doctor` only warns of this, since a machine can still take jobs without GPUs.
+        why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
+        if why:
+            raise StepFailedError(f"the driver can't checkpoint processes: {why}; {fix}")
 
     def _copies(self, facts: Facts) -> None:
         self._jobs.stop()

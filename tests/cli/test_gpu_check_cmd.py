@@ -100,6 +100,9 @@ def test_json(run: Run, steps: dict[str, Work | None]) -> None:
         ("--nodes a,b", 2, "needs --cluster"),
         ("--nccl gone.so", 2, "does not exist"),
         ("--work gone", 2, "does not exist"),
+        ("--work nvidia-smi", 2, "is not a folder"),
+        ("--python /opt/typo/python", 2, "not a program"),
+        ("--archive nvidia-smi", 2, "--force replaces it"),
         ("--only all", 2, "'all' is not one of"),
         ("--output gone/page.html", 2, "a folder that exists"),
         ("--output nvidia-smi", 3, "exists"),
@@ -126,6 +129,19 @@ def test_a_group_passes_only_if_all_its_steps_have(verdicts: list[str]) -> None:
     ((finding,),) = answers(["gpu"], [*own, CheckStep("other", "FAILED", group="nccl")]).values()
     assert (finding.severity is Severity.OK) == (set(verdicts) == {"ok"})
     assert (finding.severity is Severity.REFUSAL) == ("FAILED" in verdicts)
+
+
+def test_a_long_reason_keeps_the_error_at_its_end() -> None:
+    why = "the job has ended: Traceback\n" + "  File x.py, line 1\n" * 100 + "OSError: no libcuda"
+    ((finding,),) = answers(["gpu"], [CheckStep("step", "FAILED", why=why, group="gpu")]).values()
+    assert "the job has ended" in finding.evidence and finding.evidence.endswith("OSError: no libcuda")
+    assert len(finding.evidence) < 450
+
+
+@pytest.mark.parametrize(("machine", "fix"), [("ok", "CUDA graphs off"), ("FAILED", "mend the machine")])
+def test_no_feature_is_blamed_on_a_machine_that_has_failed(machine: str, fix: str) -> None:
+    steps = [CheckStep("first", machine, group="machine"), CheckStep("later", "FAILED", group="graph")]
+    assert fix in answers(["machine", "graph"], steps)["stacks"][0].fix
 
 
 @pytest.mark.parametrize(

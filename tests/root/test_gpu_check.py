@@ -158,7 +158,7 @@ def test_a_checkpoint_of_gpu_tensors(cuda_torch: dict[str, str]) -> None:
 
 
 def test_forked_workers_by_the_command() -> None:
-    words = ["gpu-check", "--only=workers", "--work=.", "--python=./none", "--json"]
+    words = ["gpu-check", "--only=workers", "--work=.", "--json"]
     done = subprocess.run([*CLI_ARGV, *words], stdout=subprocess.PIPE, check=True)
     steps = {step["name"]: step for step in json.loads(done.stdout)["steps"]}
     assert judged(steps, "ok").keys() == steps.keys()
