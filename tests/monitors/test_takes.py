@@ -109,7 +109,8 @@ def test_files_that_stay_open_refuse_the_take_before_the_driver_is_used(job: Mon
     job.faults.write_text("lock -1 kill\n")
     done = job.engine.run("take", NAME, "--gpu", "--json")
     assert (done.code, done.json["code"]) == (ExitCode.REFUSED, "monitor-keeps-gpu")
-    assert "(linked) keeps them: they are still open after nvmlShutdown" in done.out
+    # The launcher leaks too. A process that is in a call when the take gives up is not named.
+    assert ") keeps them: they are still open after nvmlShutdown" in done.out
     job.goes_on()
 
 
