@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.network.nccl.plugin_control import control_socket
 from tests import fake_nccl
 from tests.build import compile_cc
 from tests.nccl_ckpt_c import hollow
+from tests.open_files import open_files
 from tests.shared import shared
 
 HERE = Path(__file__).parent
@@ -85,7 +86,7 @@ class Rank:
 
     def files(self) -> int:
         """The stand-in has one for each living communicator."""
-        return sum("/shm/nccl-" in str(fd.resolve()) for fd in Path(f"/proc/{self.process.pid}/fd").iterdir())
+        return sum("/shm/nccl-" in name for name in open_files(self.process.pid))
 
 
 Start = Callable[..., Rank]

@@ -8,7 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from tests import real_nccl
 from tests.build import WARNINGS
 from tests.nccl_net_c.rank import ARENA
 from tests.nccl_net_c.ranks import Cluster, Connection, Rank
+from tests.open_files import open_files
 from tests.rdma_fabric import Fabric, Nic
 
 HOST, CUDA, DMABUF = 1, 2, 4
@@ -561,10 +562,7 @@ def test_a_dead_nic_is_opened_anew_with_its_memory(make: Make, host: str) -> Non
         one.close()
     assert cluster.fabric.get("*", "contexts") == 0
     for rank in cluster.ranks:
-        files = []
-        for file in Path(f"/proc/{rank.process.pid}/fd").iterdir():
-            with suppress(FileNotFoundError):
-                files.append(file.readlink().name)
+        files = [Path(name).name for name in open_files(rank.process.pid)]
         assert sum("dmabuf" in name for name in files) == 2, "those of Python's mmap"
 
 

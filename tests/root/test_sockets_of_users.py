@@ -28,6 +28,7 @@ from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command
 from tests.engine import Engine, eventually
 from tests.mover import Job, Move
+from tests.open_files import open_files
 from tests.users import PYTHON, Users
 
 pytestmark = pytest.mark.root
@@ -112,7 +113,7 @@ def test_a_user_restores_them_in_any_folder_of_theirs(engine: Engine, project: P
     assert {path.name: path.stat().st_uid for path in project.glob("*/*")} == dict.fromkeys(
         ("whole", "relative"), ALICE.pw_uid
     )
-    held = {os.readlink(fd) for fd in Path(f"/proc/{engine.root('job')}/fd").iterdir()}
+    held = set(open_files(engine.root("job")))
     assert {f"{project}/files/{name} (deleted)" for name in ("file", "fifo", "folder")} <= held
     assert changed(project.parent) == before, "root's deleted file came back elsewhere"
     assert not list(engine.state.rglob("cw-deleted.*"))

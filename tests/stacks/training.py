@@ -12,6 +12,7 @@ from cw_snapshot.lab.labs import Lab
 from tests import fake_gpu
 from tests.engine import Engine, eventually, losses
 from tests.lab.cluster import Cluster, by_step
+from tests.open_files import open_files
 
 INSTALLED = Path(__file__).parents[2] / ".venv" / "stacks"
 PYTHON = INSTALLED / "bin" / "python"
@@ -104,7 +105,7 @@ class Training(Cluster):
         found = []
         for pid in self.jobs():
             with suppress(FileNotFoundError, ProcessLookupError):
-                if self._device in map(os.path.realpath, Path(f"/proc/{pid}/fd").iterdir()):
+                if self._device in open_files(pid):
                     found.append(Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " "))
         return found
 
