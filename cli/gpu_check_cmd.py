@@ -83,7 +83,7 @@ def gpu_check_command(
     from cw_snapshot.cli.status_page.gpu_check_page import render, subject
     from cw_snapshot.cli.status_page_cmd import page_file
     from cw_snapshot.coordinator.gpu_check.check import run_check
-    from cw_snapshot.coordinator.gpu_check.ladders import GpuCheckOptions
+    from cw_snapshot.coordinator.gpu_check.step_runner import GpuCheckOptions
     from cw_snapshot.coordinator.inspect.report_bundle import write_private
 
     if nodes and not (context.settings.cluster and work):

@@ -11,8 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from cw_snapshot.coordinator.gpu_check import questions
-from cw_snapshot.coordinator.gpu_check.ladders import GpuCheckOptions, Ladders
 from cw_snapshot.coordinator.gpu_check.stack_steps import StackSteps
+from cw_snapshot.coordinator.gpu_check.step_runner import GpuCheckOptions, StepRunner
 from cw_snapshot.coordinator.gpu_check.steps import DriverSteps
 from cw_snapshot.coordinator.gpu_check.trainings import Trainings
 from cw_snapshot.coordinator.gpu_check.verdicts import GpuCheckReport, LateError, Verdicts, limited
@@ -60,8 +60,8 @@ def run_check(options: GpuCheckOptions, render: Callable[[GpuCheckReport], bytes
 
 
 def _run_groups(options: GpuCheckOptions, jobs: Trainings, verdicts: Verdicts) -> None:
-    ladders = Ladders(options, jobs, verdicts)
-    groups = DriverSteps(ladders).groups() | StackSteps(ladders).groups()
+    runner = StepRunner(options, jobs, verdicts)
+    groups = DriverSteps(runner).groups() | StackSteps(runner).groups()
     for group in verdicts.report.groups:
         verdicts.group = group
         groups[group]()

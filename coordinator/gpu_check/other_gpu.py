@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.gpu_check import device_groups
-from cw_snapshot.coordinator.gpu_check.ladders import Ladders, printed
 from cw_snapshot.coordinator.gpu_check.questions import Facts
+from cw_snapshot.coordinator.gpu_check.step_runner import StepRunner, printed
 from cw_snapshot.coordinator.gpu_check.trainings import Training
 from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu import access as gpu_access
@@ -39,9 +39,9 @@ def equal_pair(gpus: Sequence[GpuDevice], visible: str | None) -> tuple[GpuDevic
     return next(((a, b) for a, b in pairs if (a.name, a.total) == (b.name, b.total)), None)
 
 
-def run(ladders: Ladders) -> None:
+def run(runner: StepRunner) -> None:
     why, fix = CudaBackend.missing_support(DriverFeature.OTHER_GPUS)
-    pair = equal_pair(ladders.gpus, os.environ.get("CUDA_VISIBLE_DEVICES"))
+    pair = equal_pair(runner.gpus, os.environ.get("CUDA_VISIBLE_DEVICES"))
     parent = device_groups.own_group()
     lacks = ""
     if not pair:
@@ -54,13 +54,13 @@ def run(ladders: Ladders) -> None:
     def move(options: Sequence[str], facts: Facts) -> None:
         assert pair and parent
         # In a cgroup the only GPU has the number 0.
-        command = ["env", "-u", "CUDA_VISIBLE_DEVICES", *map(str, ladders.job(*options))]
-        _move(ladders, Training("other-gpu", command), pair, parent, facts)
+        command = ["env", "-u", "CUDA_VISIBLE_DEVICES", *map(str, runner.job(*options))]
+        _move(runner, Training("other-gpu", command), pair, parent, facts)
 
-    ladders.do("another GPU: take, kill and restore there", partial(move, ()), lacks)
+    runner.do("another GPU: take, kill and restore there", partial(move, ()), lacks)
     # NCCL looks its GPU up by the PCI address, and users report that CUDA still gives the old one.
-    with_nccl = partial(move, ("--nccl", ladders.nccl))
-    ladders.do("another GPU: the same with NCCL", with_nccl, lacks or ladders.no_nccl)
+    with_nccl = partial(move, ("--nccl", runner.nccl))
+    runner.do("another GPU: the same with NCCL", with_nccl, lacks or runner.no_nccl)
 
 
 def _minors(gpus: Sequence[GpuDevice]) -> Mapping[str, int]:
@@ -70,10 +70,10 @@ def _minors(gpus: Sequence[GpuDevice]) -> Mapping[str, int]:
 
 
 def _move(
-    ladders: Ladders, training: Training, pair: Sequence[GpuDevice], parent: Path, facts: Facts
+    runner: StepRunner, training: Training, pair: Sequence[GpuDevice], parent: Path, facts: Facts
 ) -> None:
-    jobs = ladders.jobs
-    minors = _minors(ladders.gpus)
+    jobs = runner.jobs
+    minors = _minors(runner.gpus)
     jobs.stop()
     with ExitStack() as made:
         groups = []

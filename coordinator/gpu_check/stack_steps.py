@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.gpu_check import other_gpu
-from cw_snapshot.coordinator.gpu_check.ladders import OUR_PYTHON, PROGRAMS, Ladders, printed
 from cw_snapshot.coordinator.gpu_check.questions import Facts
+from cw_snapshot.coordinator.gpu_check.step_runner import OUR_PYTHON, PROGRAMS, StepRunner, printed
 from cw_snapshot.coordinator.gpu_check.trainings import Training
 from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu.backend import GpuLostError, GpuStepFailedError
@@ -33,10 +33,10 @@ _SHARED_CODE = "gpu-shared-memory"
 
 
 class StackSteps:
-    def __init__(self, ladders: Ladders) -> None:
-        self._ladders = ladders
-        self._jobs = ladders.jobs
-        self._do = ladders.do
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self._jobs = runner.jobs
+        self._do = runner.do
 
     def groups(self) -> dict[str, Callable[[], None]]:
         return {
@@ -45,46 +45,46 @@ class StackSteps:
             "monitor": self._monitor,
             "expandable": self._expandable_segments,
             "graph": self._graph,
-            "other-gpu": partial(other_gpu.run, self._ladders),
+            "other-gpu": partial(other_gpu.run, self._runner),
             "libcuda": self._own_libcuda,
             "shared": self._shared_memory,
         }
 
-    def _ladder(self, title: str, training: Training, lacks: str = "") -> None:
+    def _hold_and_snapshot(self, title: str, training: Training, lacks: str = "") -> None:
         """The job by itself comes first: if that fails, the driver's checkpoints are not at fault."""
         self._do(f"{title}: undisturbed", partial(self._jobs.run, training), lacks)
-        self._do(f"{title}: held and brought back", partial(self._ladders.parts, training), lacks)
-        self._ladders.snapshot(f"{title}: ", training, lacks)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
+        self._runner.snapshot(f"{title}: ", training, lacks)
 
     def _torchrun(self) -> None:
         """What torchrun calls depends on its version, so a launcher of ours comes first."""
-        job = self._ladders.job()
+        job = self._runner.job()
         launcher = (*OUR_PYTHON, PROGRAMS / "nvml_users.py", "launch")
-        self._ladder("launcher without a context", Training("launcher", [*launcher, *job]))
-        torchrun = (self._ladders.torch_python, "-m", "torch.distributed.run", "--standalone", "--no-python")
+        self._hold_and_snapshot("launcher without a context", Training("launcher", [*launcher, *job]))
+        torchrun = (self._runner.torch_python, "-m", "torch.distributed.run", "--standalone", "--no-python")
         training = Training("torchrun", [*torchrun, *job], starts_ranks=True)
-        self._do("torchrun: undisturbed", partial(self._jobs.run, training), self._ladders.no_torch)
-        self._ladders.snapshot("torchrun: ", training, self._ladders.no_torch)
+        self._do("torchrun: undisturbed", partial(self._jobs.run, training), self._runner.no_torch)
+        self._runner.snapshot("torchrun: ", training, self._runner.no_torch)
 
     def _torch_with_nccl(self) -> None:
-        gpus = self._ladders.gpu_count
-        command = [self._ladders.torch_python, "-B", str(PROGRAMS / "torch_job.py"), "ddp"]
+        gpus = self._runner.gpu_count
+        command = [self._runner.torch_python, "-B", str(PROGRAMS / "torch_job.py"), "ddp"]
         training = Training("ddp", [*command, "spread"], gpus) if gpus > 1 else Training("ddp", command, 2)
-        self._ladders.with_nccl("torch with NCCL", training, self._ladders.no_torch)
+        self._runner.with_nccl("torch with NCCL", training, self._runner.no_torch)
 
     def _monitor(self) -> None:
         self._monitored(
-            "a child and a thread that poll NVML", Training("nvml", self._ladders.job("--monitor"))
+            "a child and a thread that poll NVML", Training("nvml", self._runner.job("--monitor"))
         )
-        self._monitored("nvidia-smi as a child", Training("smi", self._ladders.job("--smi")))
+        self._monitored("nvidia-smi as a child", Training("smi", self._runner.job("--smi")))
         # Without wandb nothing is skipped: the child above does what its monitor does.
-        if python := printed(self._ladders.options.python, "-c", _HAS_WANDB):
+        if python := printed(self._runner.options.python, "-c", _HAS_WANDB):
             folder = self._jobs.scratch("wandb")
             places = ("TMPDIR", "WANDB_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR")
             # The check uses no network, so wandb must not report its errors to its makers.
             settings = ["WANDB_ERROR_REPORTING=false", *(f"{name}={folder}" for name in places)]
             program = (python, "-B", str(PROGRAMS / "with_wandb.py"))
-            command = ["env", *settings, *program, *map(str, self._ladders.job())]
+            command = ["env", *settings, *program, *map(str, self._runner.job())]
             # wandb writes on after the take, and does not open its file for appending.
             training = Training("wandb", command, restore_options=("--files", "rewind"))
             self._monitored("wandb's monitor", training)
@@ -109,21 +109,21 @@ class StackSteps:
             time.sleep(_POLL_SECONDS)
 
     def _expandable_segments(self) -> None:
-        if python := self._ladders.torch_python:
+        if python := self._runner.torch_python:
             # torch 2.9 has renamed the variable.
             names = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
             settings = [f"{name}=expandable_segments:True" for name in names]
             command = ["env", *settings, python, "-B", str(PROGRAMS / "torch_job.py"), "expandable"]
-            self._ladder("torch's expandable segments", Training("expandable", command))
+            self._hold_and_snapshot("torch's expandable segments", Training("expandable", command))
         else:
-            self._ladder("mapped memory", Training("mapped", self._ladders.job("--expandable")))
+            self._hold_and_snapshot("mapped memory", Training("mapped", self._runner.job("--expandable")))
 
     def _graph(self) -> None:
-        self._ladder("CUDA graph", Training("graph", self._ladders.job("--graph")))
+        self._hold_and_snapshot("CUDA graph", Training("graph", self._runner.job("--graph")))
 
     def _own_libcuda(self) -> None:
         """cw-gpu loads the host's libcuda, whichever the job has loaded."""
-        given = self._ladders.options.libcuda
+        given = self._runner.options.libcuda
         folders = [given] if given else list(map(Path, _COMPAT_FOLDERS))
         folder = next((one for one in folders if (one / _LIBCUDA).exists()), folders[0])
         library = (folder / _LIBCUDA).resolve()
@@ -137,11 +137,11 @@ class StackSteps:
             lacks = f"the check has loaded {library} itself: run it on the host, and pass --libcuda"
         elif (result := printed(*environment, *OUR_PYTHON, "-c", _INITIALIZES)).splitlines()[-1:] != ["0"]:
             lacks = f"no job can use {library} with this driver: cuInit returned {result or 'nothing'}"
-        training = Training("libcuda", [*environment, *self._ladders.job()])
+        training = Training("libcuda", [*environment, *self._runner.job()])
         title = "a job's own libcuda"
         self._do(f"{title}: undisturbed", partial(self._loads, training, library), lacks)
-        self._do(f"{title}: held and brought back", partial(self._ladders.parts, training), lacks)
-        self._ladders.snapshot(f"{title}: ", training, lacks)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
+        self._runner.snapshot(f"{title}: ", training, lacks)
 
     def _loads(self, training: Training, library: Path, facts: Facts) -> None:
         self._jobs.run(training, facts)
@@ -152,13 +152,13 @@ class StackSteps:
 
     def _shared_memory(self) -> None:
         folder = self._jobs.scratch("shared")
-        training = Training("shared", self._ladders.job("--share-until", folder / "release"))
+        training = Training("shared", self._runner.job("--share-until", folder / "release"))
         self._do("shared memory: a take is refused", partial(self._refused, training))
         self._do(
             "shared memory: take after its release", partial(self._released, training, folder / "release")
         )
         self._do("shared memory: kill and restore", partial(self._jobs.restore, training))
-        live = Training("import", self._ladders.job("--share-until", folder / "never"), run_options=())
+        live = Training("import", self._runner.job("--share-until", folder / "never"), run_options=())
         self._do("shared memory: the driver alone with a live import", partial(self._live_import, live))
 
     def _refused(self, training: Training, facts: Facts) -> None:
@@ -181,7 +181,7 @@ class StackSteps:
         """Takes refuse such a job, so an error of the driver is an answer. Only wrong memory is a failure."""
         self._jobs.use(training)
         try:
-            self._ladders.hold(facts)
+            self._runner.hold(facts)
         except (GpuStepFailedError, GpuLostError) as error:
             facts["driver"] = error.evidence
             outcome = "loses" if isinstance(error, GpuLostError) else "does not checkpoint"

@@ -19,8 +19,8 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from cw_snapshot.coordinator.gpu_check import parts, replay
-from cw_snapshot.coordinator.gpu_check.ladders import JOB, PROGRAMS, SEES_A_GPU, Ladders, printed
 from cw_snapshot.coordinator.gpu_check.questions import AFTER, BEFORE, Facts
+from cw_snapshot.coordinator.gpu_check.step_runner import JOB, PROGRAMS, SEES_A_GPU, StepRunner, printed
 from cw_snapshot.coordinator.gpu_check.trainings import Training
 from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -47,14 +47,14 @@ def _rdma_devices() -> list[str]:
 
 
 class DriverSteps:
-    def __init__(self, ladders: Ladders) -> None:
-        self._ladders = ladders
-        self._options = ladders.options
-        self._jobs = ladders.jobs
-        self._do = ladders.do
-        self._job = ladders.job
-        self._library = ladders.nccl
-        self._no_nccl = ladders.no_nccl
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self._options = runner.options
+        self._jobs = runner.jobs
+        self._do = runner.do
+        self._job = runner.job
+        self._library = runner.nccl
+        self._no_nccl = runner.no_nccl
 
     def groups(self) -> dict[str, Callable[[], None]]:
         return {
@@ -75,29 +75,29 @@ class DriverSteps:
 
     def _nccl(self) -> None:
         command = self._job("--nccl", self._library)
-        alone = partial(self._ladders.parts, Training("nccl1", command), down=True)
+        alone = partial(self._runner.parts, Training("nccl1", command), down=True)
         self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
-        self._ladders.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
+        self._runner.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
 
     def _one_gpu(self) -> None:
         large, small = (
-            Training("held", [*JOB, "--mib", str(self._ladders.mib)]),
+            Training("held", [*JOB, "--mib", str(self._runner.mib)]),
             Training("taken", self._job()),
         )
         self._do("copies without us", self._copies)
         self._do("undisturbed training", partial(self._jobs.run, large))
-        self._do("held and brought back", partial(self._ladders.parts, large))
-        self._do("two ranks held together", partial(self._ladders.parts, Training("ranks", self._job(), 2)))
-        self._ladders.snapshot("", small, "")
+        self._do("held and brought back", partial(self._runner.parts, large))
+        self._do("two ranks held together", partial(self._runner.parts, Training("ranks", self._job(), 2)))
+        self._runner.snapshot("", small, "")
 
     def _storage(self) -> None:
         """The driver's custom storage calls, and a job that is taken with them and without."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         lacks, option = why and f"{why}: {fix}", ("--gpu-custom-storage",)
-        training = Training("arenas", [*JOB, "--mib", str(self._ladders.mib)], take_options=option)
+        training = Training("arenas", [*JOB, "--mib", str(self._runner.mib)], take_options=option)
         self._do(
             "custom storage: held and brought back",
-            partial(self._ladders.parts, training, arenas=True),
+            partial(self._runner.parts, training, arenas=True),
             lacks,
         )
         self._do("custom storage: both pauses", partial(self._compare, training), lacks)
@@ -121,7 +121,7 @@ class DriverSteps:
         nccl = ("--nccl", self._library) if self._library else ()
         training = Training("workers", self._job("--workers", "2", *nccl))
         self._do("forked workers: pinned memory", partial(self._forked, training))
-        self._ladders.snapshot("forked workers: ", training, "")
+        self._runner.snapshot("forked workers: ", training, "")
 
     def _forked(self, training: Training, facts: Facts) -> None:
         self._jobs.run(training, facts)
@@ -132,8 +132,8 @@ class DriverSteps:
             raise StepFailedError("workers have kept the GPU's device files")
 
     def _torch(self) -> None:
-        lacks = self._ladders.no_torch
-        command = (self._ladders.torch_python, str(PROGRAMS / "gpu_train.py"), str(self._ladders.mib // 8))
+        lacks = self._runner.no_torch
+        command = (self._runner.torch_python, str(PROGRAMS / "gpu_train.py"), str(self._runner.mib // 8))
         losses: dict[str, str] = {}
 
         def undisturbed(_: Facts) -> None:
@@ -141,7 +141,7 @@ class DriverSteps:
             losses.update((step, loss) for _, step, loss in self._jobs.goes_on(_TORCH_STEPS))
 
         self._do("torch: undisturbed training", undisturbed, lacks)
-        self._ladders.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+        self._runner.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
 
     def _checkpoint(self) -> None:
         python = printed(self._options.python, "-c", f"import cw_snapshot.torch; {SEES_A_GPU}")
@@ -157,11 +157,11 @@ class DriverSteps:
             raise StepFailedError(done.stderr[-2000:])
 
     def _spread(self, name: str, nodes: Sequence[str]) -> Training:
-        return Training(name, self._job("--nccl", self._library, "--spread"), self._ladders.gpu_count, nodes)
+        return Training(name, self._job("--nccl", self._library, "--spread"), self._runner.gpu_count, nodes)
 
     def _all_gpus(self) -> None:
         training = self._spread("gpus", [])
-        self._ladders.with_nccl(
+        self._runner.with_nccl(
             "NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs"
         )
 
@@ -185,7 +185,7 @@ class DriverSteps:
 
     def _nodes(self) -> None:
         training = self._spread("nodes", self._options.nodes)
-        self._ladders.with_nccl(
+        self._runner.with_nccl(
             "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
         )
 
@@ -203,7 +203,7 @@ class DriverSteps:
         transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if _rdma_devices() else "tcp")
         nodes = self._options.nodes
         lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
-        size = str(min(_SUM_MIB, self._ladders.mib // 8))
+        size = str(min(_SUM_MIB, self._runner.mib // 8))
         job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
         own: Facts = {}
 
@@ -236,11 +236,11 @@ class DriverSteps:
         facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
-        self._ladders.gpus = gpus
+        self._runner.gpus = gpus
         if unhealthy := [gpu.describe_failure() for gpu in gpus if gpu.failure]:
             raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
         host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._ladders.mib = facts["mib"] = (
+        self._runner.mib = facts["mib"] = (
             min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
         )
         told = printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
@@ -284,7 +284,7 @@ class DriverSteps:
     def _clean(self, facts: Facts) -> None:
         self._jobs.stop()
         while True:
-            fuller = parts.fuller_than(self._ladders.idle)
+            fuller = parts.fuller_than(self._runner.idle)
             facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in fuller]
             if not facts["left"]:
                 return

@@ -40,7 +40,7 @@ class StreamGate:
         libc.sem_post(self.semaphore)
 
 
-class Filling(torch.optim.Optimizer):  # type: ignore[misc]
+class StepNumberOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
     """Sets all weights to the number of the step, the last one first: that is the last to be copied."""
 
     def __init__(self, weights: list[torch.Tensor], numbers: Iterable[torch.Tensor]) -> None:
@@ -62,7 +62,7 @@ def main() -> None:
     writer, reader = Writer(repository, NAME), Reader(repository, NAME)
     numbers = [filled(number, "cuda") for number in range(4)]
     weights, statistics = [filled(0, "cuda") for _ in range(TENSORS)], filled(0, "cuda")
-    optimizer = Filling(weights, numbers[1:])
+    optimizer = StepNumberOptimizer(weights, numbers[1:])
     state = {"weights": weights, "statistics": statistics, "host": torch.ones(3), "empty": statistics[:0]}
 
     optimizer.step()

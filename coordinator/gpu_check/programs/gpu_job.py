@@ -174,7 +174,7 @@ def allocation_sizes(total: int) -> list[int]:
     return sizes
 
 
-class Ballast:
+class CheckedMemory:
     """GPU memory in which no two parts are alike, so that neither the driver nor a repository saves work."""
 
     def __init__(self, gpu: Gpu, total: int) -> None:
@@ -199,12 +199,12 @@ class Ballast:
 
 def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
     """:param works: each is called with the number of each step, and checks its own results."""
-    ballast = Ballast(gpu, size)
+    memory = CheckedMemory(gpu, size)
     counter = gpu.allocate(8)
     for step in itertools.count(1):
         gpu.write(counter, step.to_bytes(8))
         time.sleep(NAP_SECONDS)
-        ballast.compare(step)
+        memory.compare(step)
         for work in works:
             work(step)
         expect(gpu.holds(counter, step.to_bytes(8)), f"wrong GPU memory at step {step}")

@@ -67,7 +67,7 @@ def printed(*command: str | Path) -> str:
     return ""
 
 
-class Ladders:
+class StepRunner:
     """Runs steps on the check's jobs. Each step of a sequence adds one thing that can fail.
 
     A parameter `lacks` says what the machine lacks for a step, which is then skipped; it is empty if nothing.
