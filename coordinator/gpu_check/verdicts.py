@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import io
 import json
-import os
 import signal
 import socket
 import sys
@@ -16,6 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from cw_snapshot.coordinator.gpu_check.questions import CheckStep, Facts, answers
+from cw_snapshot.coordinator.inspect.report_bundle import write_private
+from cw_snapshot.coordinator.state import sync_folder
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
@@ -109,11 +111,11 @@ class Verdicts:
         (self._evidence / "verdict.html").write_bytes(self._page())
         for path in filter(None, (self._evidence / "check.json", self._copy)):
             path.write_text(json.dumps(document, indent=1) + "\n")
-        with self._archive.open("wb") as file:
-            with tarfile.open(fileobj=file, mode="w:gz", compresslevel=3) as archive:
-                archive.add(self._evidence, "gpu-check")
-            file.flush()
-            os.fsync(file.fileno())
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as archive:
+            archive.add(self._evidence, "gpu-check")
+        write_private(packed.getvalue(), self._archive, force=True)
+        sync_folder(self._archive.parent)
 
 
 @contextmanager

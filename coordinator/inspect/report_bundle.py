@@ -33,7 +33,7 @@ from cw_snapshot.coordinator.records.operations.recording import open_log
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.trusted_paths import refuse_foreign_links
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.metadata import describe
@@ -287,8 +287,14 @@ def write_report(bundle: ReportBundle, target: Path, *, force: bool) -> int:
 
 
 def write_private(data: bytes, target: Path, *, force: bool) -> int:
-    """Write any data to a file that only its owner can read. Raises as :func:`write_report` does."""
+    """Write any data to a file that only its owner can read. Raises as :func:`write_report` does.
+
+    With `force`, a crash of the machine leaves the old file or the new file whole.
+    """
     refuse_foreign_links(target.parent)
+    # The rename would put a file in the place of /dev/null.
+    if force and target.exists() and not target.is_file():
+        raise UsageError(what=f"{target} is not a regular file: name another path")
     path = target.with_name(f".{target.name}.{os.getpid()}.tmp") if force else target
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -297,6 +303,8 @@ def write_private(data: bytes, target: Path, *, force: bool) -> int:
     try:
         with os.fdopen(fd, "wb") as file:
             file.write(data)
+            file.flush()
+            os.fsync(fd)
         if force:
             path.replace(target)
     except BaseException:

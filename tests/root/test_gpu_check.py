@@ -86,6 +86,7 @@ def check(*options: str | Path, root: Path = PROJECT) -> dict[str, Any]:
     script = [root / "scripts/gpu_check", "--json", "check.json", "--work", ".", "--python", "./none"]
     done = subprocess.run([*script, *options], check=False)
     (path,) = Path().glob("gpu-check-*.tar.gz")
+    assert path.stat().st_mode & 0o777 == 0o600
     with tarfile.open(path) as archive:
         files = {member.name: file.read() for member in archive if (file := archive.extractfile(member))}
     assert files["gpu-check/check.json"] == Path("check.json").read_bytes()

@@ -154,6 +154,11 @@ def test_a_report_is_for_its_owner_and_replaces_nothing(tmp_path: Path) -> None:
     link.symlink_to(target)
     write_report(bundle, link, force=True)
     assert not link.is_symlink(), "a link is replaced, what it names is not"
+    special = tmp_path / "fifo"
+    os.mkfifo(special)
+    with pytest.raises(UsageError, match="not a regular file"):
+        write_report(bundle, special, force=True)
+    assert special.is_fifo()
     assert [p.name for p in tmp_path.iterdir() if p.name.startswith(".")] == []
 
 
