@@ -124,9 +124,8 @@ def test_who_reads_a_dropped_shadow_hurries(monkeypatch: pytest.MonkeyPatch) -> 
         watch.close()
 
 
-def read_until_it_dies(shadow: int) -> None:
+def read_until_it_dies(shadow: int, area: procfs.Mapping) -> None:
     """Read the writer's area again and again. Each read keeps all of the shadow's memory until it returns."""
-    area = max(procfs.mappings(shadow), key=lambda mapping: mapping.size)
     buffer = bytearray(area.size)
     with suppress(OSError), Path(f"/proc/{shadow}/mem").open("rb", buffering=0) as memory:
         while os.preadv(memory.fileno(), [buffer], area.start):
@@ -143,14 +142,18 @@ def test_the_kernel_kills_the_shadow_and_not_the_job(
     is in that state for an instant, unless the machine is busy. A reader makes the instant long.
     """
     readers = []
+    slowly = engine.folder / "slowly"
 
     def in_place_of_the_watch(*_: object) -> None:
         (shadow,) = shadows_of(engine, "writer")
         assert {int(pid) for pid in (group / "cgroup.procs").read_text().split()} == {root, shadow}
         if being_read:
-            readers.append(pool.submit(read_until_it_dies, shadow))
+            area = max(procfs.mappings(shadow), key=lambda mapping: mapping.size)
+            readers.append(pool.submit(read_until_it_dies, shadow, area))
+        slowly.unlink()
 
     writer_at_its_limit(engine, group, 0.6)
+    slowly.touch()  # the job already runs when the watch starts, and the shadow must live until then
     root = engine.root("writer")
     read_when_the_shadows_are_gone(monkeypatch, engine)
     monkeypatch.setattr(MemoryWatch, "start", in_place_of_the_watch)
