@@ -96,6 +96,9 @@ class TreeRoutes:
     def switch(self, routes: RouteChanges) -> None:
         """Send this tree's packets for migrated trees to their new nodes from now on. This applies to new
         connections, and to the open ones, whose packets :meth:`fence` has been dropping.
+
+        The kernel of a paused tree still sends. So between any two steps, each open connection's packets must
+        go to its peer's old node or new node, and never to a third address, which would answer with a reset.
         """
         with self._entered() as folder:
             if folder:
@@ -104,9 +107,15 @@ class TreeRoutes:
     def _switch(self, folder: Path, routes: RouteChanges) -> None:
         with _locked(folder):
             before = route_records.read(folder)
-            stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
-            conntrack.forget(real_addresses.conntrack_ends(flow) for flow in stale if flow.kind == "tcp")
-            _store(folder, after := switched(before, routes))
+            # A connection that needs no translation any more is tracked again, and its first packet after the
+            # fence would clash with a stale NAT entry. So its entry goes first.
+            direct = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
+            _forget([*map(Flow._make, routes["own"]), *direct])
+            after = switched(before, routes)
+            _store(folder, after)
+            # Until its translation was installed, only this entry kept a redirected connection's packets from
+            # going to the address that was dialled.
+            _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
             if routes["former"] is not None:
@@ -160,6 +169,11 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
         tuple(sorted({*record.retired, *routes["retired"]})),
         tuple(routes["here"]),
     )
+
+
+def _forget(flows: Iterable[Flow]) -> None:
+    """Delete the conntrack entries of those flows that are TCP connections."""
+    conntrack.forget(real_addresses.conntrack_ends(flow) for flow in flows if flow.kind == "tcp")
 
 
 def _as_socket_sees(wire: Flow) -> Flow:

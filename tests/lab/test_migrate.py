@@ -63,6 +63,24 @@ def test_under_a_flood_both_ways(engine, make_lab):
         talk.dial(str(number))
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(7200)
+def test_200_migrations_in_a_row_under_a_flood(engine, make_lab):
+    talk = Talk(engine, make_lab(nodes=3, nics=1))
+    talk.start("n1,n2")
+    nodes, spare = ["n1", "n2"], "n3"
+    names = iter("123456789")
+    for number in range(200):
+        tree = number % 2
+        done = engine.run("migrate", "talk", "--from", nodes[tree], "--to", spare, "--max-pause", "60s")
+        assert not done.code, [number, done.err, *(line for line in talk.lines() if not line[:1].isdigit())]
+        nodes[tree], spare = spare, nodes[tree]
+        # New connections go through a redirect, and meet their first migrations.
+        if number % 25 == 0:
+            talk.dial(next(names))
+    talk.flows()
+
+
 def test_several_at_once(engine, make_lab, tmp_path_factory):
     cluster = Cluster(engine, make_lab(nodes=5, nics=1), EXCHANGE)
     cluster.train("n1,n2,n3", run=("--nproc-per-node", "2"), world=6)

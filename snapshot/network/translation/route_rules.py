@@ -81,7 +81,13 @@ class _FamilyRules:
         self._version, self._record, self._chains = version, record, chains
         self._ip = ip = "ip" if version == 4 else "ip6"
         self.sets: list[str] = []
-        fenced: list[Flow] = [flow.to(a) for flow, *both in record.fenced for a in both if self._in_family(a)]
+        # The address that the socket sees is fenced too: a reset from there would reach the socket.
+        fenced = [
+            flow.to(address)
+            for flow, old, new in record.fenced
+            for address in (old, new, flow.remote)
+            if self._in_family(address)
+        ]
         if fenced:
             listed = self._declare("fenced", {flow[1:]: "" for flow in fenced})
             chains["fence"].append(f"{self._incoming('tcp')} {listed} drop")
