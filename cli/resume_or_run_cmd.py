@@ -18,11 +18,18 @@ from cw_snapshot.cli.restore_cmd import FilesOption
 from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
-from cw_snapshot.coordinator.signals import causing_signal, interruptible
+from cw_snapshot.coordinator.signals import (
+    INTERRUPTING,
+    causing_signal,
+    deferring,
+    deliver_deferred,
+    interruptible,
+)
 from cw_snapshot.coordinator.slurm_allocation import requeue, was_requeued
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.resume.supervised import SupervisedJob
@@ -101,8 +108,20 @@ def resume_or_run_command(
     job = SupervisedJob(handle, request, context.repository(), FileOptions(*files), was_requeued(os.environ))
     job.refuse_if_running()
     owner = of_user(request.user) if request.user else None
-    done = resume(job.repository, request.job, job.restore, note, owner, strict=strict)
+    if notice and notice.number not in INTERRUPTING:
+        notice.listen()  # a notice during the restore would end us, and nobody would save the job
+
+    def defer_until_supervised() -> None:
+        """From now on the job may run, so a signal must not end us before we have passed it on."""
+        click.get_current_context().with_resource(deferring())
+
+    def restore(ref: SnapshotRef) -> None:
+        defer_until_supervised()
+        job.restore(ref)
+
+    done = resume(job.repository, request.job, restore, note, owner, strict=strict)
     if done.snapshot is None:
+        defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)
         handle.start(request)
     found = handle.describe()
@@ -144,12 +163,14 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
 
     :returns: the job's exit status, 75 if it was saved, or None if we were interrupted and it keeps running.
     """
+    if notice:
+        notice.listen()  # it may be one of the signals that interrupt
     try:
-        with interruptible():
-            if notice:
-                notice.listen()  # it may be one of the signals that interrupt
-                if _save(job, notice):
-                    return int(ExitCode.AGAIN)
+        with interruptible(spared=notice.number if notice else None):
+            deliver_deferred()  # those that came while the job was restored or started
+            if notice and _save(job, notice):
+                return int(ExitCode.AGAIN)
+            deliver_deferred()  # those that came while a failed take cleaned up
             return job.wait()
     except CwError as error:
         if (cause := causing_signal(error)) is None:
@@ -158,7 +179,8 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
         return None
     note("SIGTERM: asking the job to exit")
     job.handle.terminate()
-    return job.wait()
+    with interruptible():
+        return job.wait()
 
 
 def _save(job: SupervisedJob, notice: PreemptionNotice) -> bool:

@@ -1,4 +1,8 @@
-"""Turns the first SIGINT, SIGTERM or SIGHUP into an exception, so that an operation can undo its work."""
+"""Turns the first SIGINT, SIGTERM or SIGHUP into an exception, so that an operation can undo its work.
+
+A signal that comes when the operation can no longer be undone is deferred. A command that ends with its
+operation has obeyed that signal. A command that goes on must call :func:`deliver_deferred`.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,13 @@ from types import FrameType
 
 from cw_snapshot.errors import CwError, ExitCode
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+INTERRUPTING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _received: list[str] = []
 """The name of the SIGINT, SIGTERM or SIGHUP that has interrupted this command, kept so that its exception can
 be raised again if it gets lost. Cleared when cleanup starts.
 """
-
+_deferred: list[int] = []
+"""The signals that came too late to interrupt an operation, and have not been acted on."""
 
 _RECOVERY_SIGNAL = signal.SIGRTMIN + 1
 """What a recovery sends to the command of a take or migration of its job. The first is a SIGTERM that says
@@ -48,13 +53,59 @@ def causing_signal(error: BaseException | None) -> str | None:
 
 
 def ignore_signals() -> None:
-    """Ignore SIGINT, SIGTERM and SIGHUP until the enclosing :func:`interruptible` context ends. Call this
-    when an operation starts to clean up, so that no signal interrupts that.
+    """Ignore SIGINT, SIGTERM and SIGHUP, for good or until the enclosing :func:`interruptible` context ends.
+    This is for a process whose parent acts on them, and for a command that is already obeying one.
     """
     if threading.current_thread() is threading.main_thread():
-        for number in _SIGNALS:
+        for number in INTERRUPTING:
             signal.signal(number, signal.SIG_IGN)
         _received.clear()
+
+
+def defer_signals() -> None:
+    """Only record SIGINT, SIGTERM and SIGHUP until the enclosing :func:`interruptible` context ends. Call
+    this when an operation starts to clean up or can no longer be undone, so that no signal interrupts it.
+    """
+    if _entered and threading.current_thread() is threading.main_thread():
+        _record_signals()
+        # Programs that the cleanup starts inherit the mask, so Ctrl-C at the terminal does not end them.
+        signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING)
+        _received.clear()
+
+
+def _record_signals() -> None:
+    for number in INTERRUPTING:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, _record)
+
+
+def _record(number: int, _: FrameType | None) -> None:
+    _deferred.append(number)
+
+
+@contextmanager
+def deferring() -> Iterator[None]:
+    """In this context, only record SIGINT, SIGTERM and SIGHUP. The next :func:`interruptible` context within
+    it acts on them. This closes the gaps between the operations of one command.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = {number: signal.getsignal(number) for number in INTERRUPTING}
+    if _record not in before.values():
+        _deferred.clear()  # of an earlier command in this process
+    _record_signals()
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def deliver_deferred() -> None:
+    """Act on the deferred signals as if they came now."""
+    while _deferred:
+        signal.raise_signal(_deferred.pop(0))
 
 
 def raise_if_interrupted() -> None:
@@ -80,7 +131,8 @@ def _on_recovery_signal(number: int, _: FrameType | None) -> None:
     _from_recovery.append(number)
     if len(_from_recovery) > 1:
         raise _interruption(signal.SIGTERM.name)
-    signal.raise_signal(signal.SIGTERM)
+    if signal.getsignal(signal.SIGTERM) is not _record:  # it is about this operation, so it is not deferred
+        signal.raise_signal(signal.SIGTERM)
 
 
 def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
@@ -99,31 +151,42 @@ def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
 
 
 @contextmanager
-def interruptible() -> Iterator[None]:
+def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
     """In this context, the first SIGINT, SIGTERM or SIGHUP raises :class:`InterruptedBySignalError` in the
     main thread. Later ones are ignored, so that they can't interrupt the cleanup. Under `nohup`, SIGHUP
-    stays ignored."""
+    stays ignored.
+
+    :param spared: a signal that keeps its present handler.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.getsignal(number) for number in _SIGNALS}
+    before = {number: signal.getsignal(number) for number in INTERRUPTING}
+    blocked_before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
     def first(number: int, _: FrameType | None) -> None:
         ignore_signals()
+        _deferred.clear()
         _received.append(signal.Signals(number).name)
         raise _interruption(_received[0])
 
     _received.clear()
     _from_recovery.clear()
     signal.signal(_RECOVERY_SIGNAL, _on_recovery_signal)  # for good: a late one would kill the process
-    for number in _SIGNALS:
-        if number != signal.SIGHUP or before[number] is not signal.SIG_IGN:
-            signal.signal(number, first)
     _entered.append(first)
     try:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPTING)  # an enclosing context may have blocked them
+        for number in INTERRUPTING:
+            under_nohup = number == signal.SIGHUP and before[number] is signal.SIG_IGN
+            if number != spared and not under_nohup:
+                signal.signal(number, first)
+        if _record in before.values():
+            deliver_deferred()
         yield
     finally:
         _entered.remove(first)
         _received.clear()
+        # Before the handlers go: a signal that has been blocked is recorded now.
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
         for number, handler in before.items():
             signal.signal(number, handler)

@@ -50,6 +50,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import deliver_deferred
 from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups
@@ -206,6 +207,7 @@ def _drill(
     else:
         stores = [JobStore(folder)]
         report.changed_files = _restore_here(commit, repository, inside, progress)
+    deliver_deferred()
     report.restore_seconds = round(time.monotonic() - begun, 3)
     for store in stores:  # they have the score that the job had
         with suppress(TreeGoneError, ProcessGoneError):

@@ -53,7 +53,7 @@ from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
-from cw_snapshot.coordinator.signals import ignore_signals
+from cw_snapshot.coordinator.signals import defer_signals
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 
@@ -248,7 +248,7 @@ class _Migration:
             self._driver.run(self._before_phase)
         except Exception as error:
             self._done.raised = error
-        ignore_signals()
+        defer_signals()
         gpu, applied = self._request.gpu, False
         try:
             settled = self._commit.conclude(
@@ -415,7 +415,7 @@ class _Migration:
                 leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
             self._transport.attach_inputs({**inputs, **leaving})
         elif phase is Phase.YIELD:
-            ignore_signals()  # finishing is now quicker than going back
+            defer_signals()  # finishing is now quicker than going back
             self._commit.prepare(self._opened(self._sockets))
         elif phase is Phase.COMPLETE:
             self._commit.record_commit()

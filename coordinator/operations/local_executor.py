@@ -31,7 +31,7 @@ from cw_snapshot.coordinator.protocol.transport import (
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.resource_limits import refuse_low_limits
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import ignore_signals
+from cw_snapshot.coordinator.signals import defer_signals
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
@@ -107,7 +107,7 @@ class LocalTransport(Transport):
         self.inbox.put(InboxMessage(self._name, StreamEnded(None)))
 
     def _undo(self) -> None:
-        ignore_signals()  # if one comes just now, close() undoes
+        defer_signals()  # if one comes just now, close() undoes
         if not self._over:
             self._over = True
             try:

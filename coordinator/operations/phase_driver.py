@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, raise_if_interrupted
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
@@ -114,7 +114,7 @@ class PhaseDriver:
                 agreed = self._barrier.outcome is BarrierOutcome.DONE and self.result.raised is None
                 durable = agreed and conclude(self.result)
             finally:
-                ignore_signals()
+                defer_signals()
             if agreed:
                 self._transport.finish(durable=durable)
         except Exception as error:

@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
 from cw_snapshot.coordinator.records.liveness import init_holds_lock, process_alive
 from cw_snapshot.coordinator.records.owners import owner_of_commit
-from cw_snapshot.coordinator.signals import ignore_signals
+from cw_snapshot.coordinator.signals import defer_signals
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
@@ -159,7 +159,7 @@ def _run_phases(
         if phase is Phase.FETCH:
             placed.confirm()
         if phase is Phase.GO:
-            ignore_signals()  # once the job runs, no signal kills it again
+            defer_signals()  # once the job runs, no signal kills it again
 
     transport = executor.open_transport(
         placed.nodes, node_requests, repository, LocalBroker(ChunkIndex(())), gpu=placed.gpu

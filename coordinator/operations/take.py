@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.operation_records import read_recoverable
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
@@ -194,14 +194,14 @@ def _take(
 
     def conclude(_done: OperationResult) -> bool:
         if executor.in_cluster:
-            ignore_signals()  # all nodes have stored their part: too much to throw away
+            defer_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
         ends = driver.result.results(take_messages.UPLOAD) or driver.result.results(take_messages.PAGES)
         checks.note_unmarked(one.get("unmarked_after", 0.0) for one in ends.values())
         checks.packs_exist = all(one.get("packs_exist") for one in ends.values())
         relied_on = checks if on_nodes else index
         report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
-        ignore_signals()
+        defer_signals()
         report.durable_seconds = round(time.monotonic() - executor.begun, 3)
         return not restore_obstacles(report.findings)
 

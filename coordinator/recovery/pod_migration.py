@@ -40,7 +40,7 @@ from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import ignore_signals, interruptible
+from cw_snapshot.coordinator.signals import defer_signals, interruptible
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import refusal
@@ -124,11 +124,11 @@ class _PodMigration:
             progress.phase("waiting for the new pods")
             report, new = self._migrate(released, progress)
         except BaseException as error:
-            ignore_signals()
+            defer_signals()
             if (left := self._conclude(None)) and isinstance(error, CwError):
                 error.evidence = [*error.evidence, *left]
             raise
-        ignore_signals()
+        defer_signals()
         for old in released:
             paused = (
                 "" if report.pause_seconds is None else f"; the job paused for {report.pause_seconds:.2f} s"

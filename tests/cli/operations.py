@@ -13,7 +13,7 @@ import os, signal, sys, time
 from pathlib import Path
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, interruptible
+from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals, interruptible
 from cw_snapshot.coordinator.signals import recovery_signals
 from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
 
@@ -23,7 +23,7 @@ with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", 
     op.progress(25, 100, "n1")
     op.progress(0, 100, "n2")
     if sys.argv[3] != "hears":
-        ignore_signals()
+        defer_signals()
     if sys.argv[3] == "stuck":
         signal.signal(recovery_signals(os.getpid(), 0)[0][0], signal.SIG_IGN)
     try:

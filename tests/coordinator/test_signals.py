@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -13,7 +14,9 @@ import pytest
 from cw_snapshot.coordinator.signals import (
     InterruptedBySignalError,
     causing_signal,
-    ignore_signals,
+    defer_signals,
+    deferring,
+    deliver_deferred,
     interruptible,
     recovery_signals,
 )
@@ -34,10 +37,30 @@ def test_a_signal_interrupts_until_cleaning_up_begins(number: signal.Signals) ->
     with handled(number, signal.SIG_DFL):
         with pytest.raises(InterruptedBySignalError, match=number.name), interruptible():
             os.kill(os.getpid(), number)
-        with interruptible():
-            ignore_signals()
-            os.kill(os.getpid(), number)
+        with deferring():
+            with interruptible():
+                defer_signals()
+                os.kill(os.getpid(), number)
+            with pytest.raises(InterruptedBySignalError, match=number.name), interruptible():
+                pytest.fail("the next operation has begun")
         assert signal.getsignal(number) is signal.SIG_DFL
+        assert number not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
+def test_a_signal_between_two_operations_reaches_the_handler_that_was_spared() -> None:
+    came = []
+    with handled(signal.SIGTERM, signal.SIG_DFL), deferring():
+        os.kill(os.getpid(), signal.SIGTERM)
+        signal.signal(signal.SIGTERM, lambda number, _: came.append(number))
+        with interruptible(spared=signal.SIGTERM):
+            deliver_deferred()
+    assert came == [signal.SIGTERM]
+
+
+def test_a_program_of_the_cleanup_outlives_ctrl_c() -> None:
+    with handled(signal.SIGINT, signal.default_int_handler), interruptible():
+        defer_signals()
+        subprocess.run([sys.executable, "-Sc", "import os; os.kill(os.getpid(), 2)"], check=True)
 
 
 def test_under_nohup_a_terminal_that_is_closed_interrupts_nothing() -> None:

@@ -184,13 +184,45 @@ def test_it_stands_for_the_job(engine: Engine) -> None:
     with engine.start(*words, stdout=subprocess.PIPE, text=True) as ended:
         eventually("it goes on", lambda: engine.store.find("counter").record.incarnation == 1)
         engine.wait_lines("counter", 3)
-        # The job runs a moment before the command has finished the restore.
-        eventually("it catches SIGTERM", lambda: int(procfs.status(ended.pid)["SigCgt"], 16) >> 14 & 1)
         ended.terminate()
         out += ended.communicate(timeout=60)[0].splitlines()
     assert ended.returncode == 4
     assert [line for line in out if line.isdecimal()] == engine.log("counter")
     assert consecutive(engine.log("counter"))
+
+
+SIGNAL_AT_GO = """
+import os, sys
+from cw_snapshot.cli import main
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+go, number = TreeRestore.go, int(sys.argv.pop(1))
+TreeRestore.go = lambda *words: [go(*words), os.kill(os.getpid(), number)][0]
+sys.exit(main.run())
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "notice", "status"),
+    [("TERM", False, 4), ("TERM", True, 75), pytest.param("USR1", True, 75, marks=pytest.mark.slow)],
+)
+def test_a_signal_at_the_restored_jobs_first_instant(
+    engine: Engine, name: str, notice: bool, status: int
+) -> None:
+    code = COUNTER.replace("for n", "import signal, sys\nsignal.signal(15, lambda *_: sys.exit(4))\nfor n")
+    engine.job("counter", [sys.executable, "-c", code])
+    engine.wait_lines("counter", 3)
+    engine.take("counter", "--stop")
+    options = ["--job-id", "counter", *(["--on-signal", name] if notice else [])]
+    command = [
+        sys.executable,
+        "-c",
+        SIGNAL_AT_GO,
+        f"{signal.Signals[f'SIG{name}']:d}",
+        "resume-or-run",
+        *options,
+    ]
+    done = subprocess.run([*command, "--", "true"], env=engine.environment, timeout=120, check=False)
+    assert (done.returncode, engine.running(), len(engine.snapshots())) == (status, [], 1 + notice)
 
 
 @pytest.mark.quick("drill")

@@ -112,7 +112,7 @@ def test_the_last_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     """A signal that comes when cleaning up begins."""
     node = Node(UsageError(what="first"))
     us = procfs.read_stat(os.getpid())
-    monkeypatch.setattr(local_executor, "ignore_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
+    monkeypatch.setattr(local_executor, "defer_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
     with pytest.raises((TakeAbortedError, InterruptedBySignalError)):
         failing(node, us.pid, us.starttime, tmp_path, monkeypatch)
     assert node.aborted == 1
