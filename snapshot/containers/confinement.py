@@ -26,7 +26,7 @@ _INET_SOCKET = 4
 def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
     """Yield the path and content of each thread's core image, the main thread first. A zombie has none."""
     if not images.has_memory(folder, task.ns_pid):
-        return  # criu leaves its list of threads uninitialized
+        return
     for tid in dict.fromkeys((task.ns_pid, *task.threads)):
         (core,) = images.load(path := folder / f"core-{tid}.img", "core", "core_entry")
         yield path, core

@@ -40,6 +40,7 @@ VMA_VSYSCALL = 1 << 2
 VMA_VVAR = 1 << 12
 VMA_GUARD = 1 << 16
 MAP_PRIVATE = 0x02
+MAP_NORESERVE = 0x4000
 MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
@@ -264,7 +265,12 @@ class DumpedTask:
 def tasks(folder: Path) -> list[DumpedTask]:
     """Return the dumped tree, parents before children."""
     entries = load(folder / "pstree.img", "pstree", "pstree_entry")
-    return [DumpedTask(e.pid, e.ppid, e.pgid, e.sid, tuple(e.threads)) for e in entries]
+    found = []
+    for entry in entries:
+        # criu leaves the id of a zombie's only thread uninitialized (criu/cr-dump.c, dump_zombies).
+        threads = tuple(entry.threads) if len(entry.threads) > 1 else (entry.pid,)
+        found.append(DumpedTask(entry.pid, entry.ppid, entry.pgid, entry.sid, threads))
+    return found
 
 
 def has_memory(folder: Path, ns_pid: int) -> bool:

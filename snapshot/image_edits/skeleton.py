@@ -137,7 +137,8 @@ def distant_pid(used: Collection[int], pid_max: int) -> int:
 
     It is used instead of :func:`pid_floor` for a migrating job, which still runs and so takes more pids.
     """
-    width, before = max((after - before, before) for before, after in pairwise(sorted({1, *used, pid_max})))
+    bounds = sorted({1, pid_max, *(pid for pid in used if pid < pid_max)})
+    width, before = max((after - before, before) for before, after in pairwise(bounds))
     return before + width // 2
 
 

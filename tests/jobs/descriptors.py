@@ -386,6 +386,38 @@ def sysv(_: Path) -> Iterator[None]:
     assert (ctypes.string_at(libc.shmat(segment, None, 0)), libc.semctl(semaphore, 0, 12)) == (b"a", 5)
 
 
+# -- processes --------------------------------------------------------------------------------------
+
+
+@taken
+def zombie(_: Path) -> Iterator[None]:
+    """A command that was started, and not waited for."""
+    if not (pid := os.fork()):
+        os._exit(7)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    yield
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
+
+
+@taken
+def short_lived_processes(path: Path) -> Iterator[None]:
+    """As a loader has that runs a command for each sample."""
+    if not (loader := os.fork()):
+        number = 0
+        while not path.exists():
+            number = (number + 1) % 100
+            if not (pid := os.fork()):
+                time.sleep(0.01)
+                os._exit(number)
+            time.sleep(0.02)
+            if os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) != number:
+                os._exit(1)
+        os._exit(0)
+    yield
+    path.touch()
+    assert os.waitpid(loader, 0)[1] == 0
+
+
 # -- sockets ----------------------------------------------------------------------------------------
 
 

@@ -77,6 +77,7 @@ def test_only_what_was_interrupted_is_entered_anew(tmp_path: Path) -> None:
 def test_a_running_job_has_room_for_more_pids() -> None:
     assert distant_pid({2, 7, 30}, 32768) == 16399
     assert distant_pid({2, 100, 32700}, 32768) == 16400
+    assert distant_pid({2, 7, 30, 4_000_000}, 32768) == 16399, "a pid that this node can't give"
 
 
 def test_processes_outside_the_restored_tree_are_named() -> None:
