@@ -112,7 +112,8 @@ def migrate_command(
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    request = MigrationRequest(job, old, new, interfaces, force, gpu=live_gpu or (gpu and not or_restart))
+    live = live_gpu or (gpu and not or_restart)
+    request = MigrationRequest(job, old, new, interfaces, force, gpu=live, resets_idle=or_restart)
     with TerminalProgress() as display:
         report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
     if not force and plan and (bad := refusals(report.findings)):

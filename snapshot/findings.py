@@ -13,7 +13,9 @@ _MAX_EVIDENCE = 3
 """How many pieces of evidence are shown when identical findings are merged; 512 ranks would list 512
 descriptors.
 """
-_NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
+TCP_OUTSIDE = "tcp-outside"
+"""The code of findings about a TCP connection whose other end is not in the tree."""
+_NOTES = frozenset({"short-transfer", "gpus"})
 """The codes of the warnings that healthy jobs get too. They are labelled "note" instead of "warning", since
 nothing needs fixing.
 """
@@ -73,7 +75,9 @@ def label(finding: Finding) -> str:
     """Return "note" or "warning" for a finding that is no refusal. Warnings are for what the user should act
     on.
     """
-    return "note" if finding.code in _NOTES and finding.severity is Severity.WARNING else "warning"
+    idle_connection = finding.code == TCP_OUTSIDE and not finding.fix  # a transfer in progress has a fix
+    healthy = finding.code in _NOTES or idle_connection
+    return "note" if healthy and finding.severity is Severity.WARNING else "warning"
 
 
 def merge_similar(findings: Iterable[Finding]) -> list[Finding]:

@@ -55,7 +55,7 @@ from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.coordinator.signals import defer_signals
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 
 _RANKS_LOST = ("nccl-lost", "gpu-lost")
 """The codes with which a node says that it has killed ranks that did not come back."""
@@ -351,7 +351,7 @@ class _Migration:
         if phase is Phase.AHEAD:
             planned = self._of_sources(migration_messages.PLAN)
             sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
-            self._findings = self._rerouting.findings(sockets)
+            self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
             if self._containers:
                 stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
                 self._findings += stopped
@@ -399,7 +399,8 @@ class _Migration:
         elif phase is Phase.REBUILD:
             ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
             # The plan has seen only the connections of its own moment.
-            if (late := self._rerouting.refuse_lost(self._sockets, ends)) and not self._request.force:
+            late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
+            if late and not self._request.force:
                 raise connections.LateOutsideConnectionError(evidence=late)
             routes = partial(self._rerouting.routes, sockets=self._sockets)
             changes = {name: routes(tree) for tree, name in enumerate(self._after)}
@@ -467,7 +468,7 @@ class _Migration:
         report.findings = self._findings + [
             f.at(participant)
             for participant, f in found
-            if f.code != "tcp-outside"  # a tree alone can't tell; rerouting can
+            if f.code != TCP_OUTSIDE  # a tree alone can't tell; rerouting can
         ]
         report.notes = [f"{name}: {note}" for name, result in results for note in result.get("notes", [])]
         report.notes += self._unchecked

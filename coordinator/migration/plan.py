@@ -57,6 +57,8 @@ class MigrationRequest:
     force: bool = False
     gpu: bool = False
     """The job may use GPUs and NCCL. Without this, a job that does is refused."""
+    resets_idle: bool = False
+    """Idle connections to processes outside the job may be reset, as the alternative, a restart, would."""
 
     def check(self, job: ClusterJob) -> None:
         """Check the sources and destinations against the job's nodes.

@@ -8,7 +8,7 @@ The peer addresses in its input have earlier translations undone already
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from itertools import chain
@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.operations.placement import Interfaces, pair_interf
 from cw_snapshot.coordinator.operations.remembered_addresses import listening_ports
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges
@@ -130,9 +130,13 @@ class Rerouting:
         """Return the local ports of the migrating trees."""
         return {flow.local_port for described in sockets.values() for flow, _ in _flows(described)}
 
-    def findings(self, sockets: Sockets) -> list[Finding]:
-        """Return findings about the sockets and addresses that the migration would break."""
-        found = [finding for tree in sockets for finding in self._findings(tree, sockets)]
+    def findings(self, sockets: Sockets, *, resets_idle: bool = False) -> list[Finding]:
+        """Return findings about the sockets and addresses that the migration would break.
+
+        :param resets_idle: an idle connection to a process outside the job is no refusal.
+        """
+        idle = _idle(sockets) if resets_idle else set()
+        found = [finding for tree in sockets for finding in self._findings(tree, sockets, idle)]
         if lost := [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]:
             ports = ", ".join(map(str, sorted({one.port for one in self.kept_ports(sockets)})))
             unknown = 0 in self.displaced.values() and 0 not in self._listeners  # its agent is too old
@@ -150,7 +154,7 @@ class Rerouting:
             )
         return list(dict.fromkeys(found))
 
-    def _findings(self, tree: int, sockets: Sockets) -> Iterator[Finding]:
+    def _findings(self, tree: int, sockets: Sockets, idle: Collection[Flow]) -> Iterator[Finding]:
         node = self._job.nodes[tree]
         outside = set(self._leading_outside(tree, sockets))
         for flow, _ in _flows(sockets[tree]):
@@ -164,7 +168,8 @@ class Rerouting:
                     "migrate to a node with the same interfaces and address families",
                 )
             elif flow in outside:
-                yield _outside(flow.kind, f"{where} -> {flow.remote}:{flow.remote_port}")
+                evidence = f"{where} -> {flow.remote}:{flow.remote_port}"
+                yield _outside(flow.kind, evidence, may_reset=flow in idle)
 
     def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
         nodes, node = self._job.nodes, self._job.nodes[tree]
@@ -184,12 +189,15 @@ class Rerouting:
             if not (done or state == _CONNECTING or (loopback and (flow.kind, flow.remote_port) in wild)):
                 yield flow
 
-    def refuse_lost(self, sockets: Sockets, ends: Sequence[InTransitEnd]) -> list[str]:
+    def refuse_lost(
+        self, sockets: Sockets, ends: Sequence[InTransitEnd], *, resets_idle: bool = False
+    ) -> list[str]:
         """Check that the migration loses no TCP connection between processes of the job.
 
         :param sockets: the sockets that criu has dumped, by migrating tree.
         :param ends: the connection ends that criu could not dump, because they are not yet accepted, or
             closed.
+        :param resets_idle: leave idle connections out of the result.
         :returns: a line for each connection to a process outside the job, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
         """
@@ -203,7 +211,10 @@ class Rerouting:
             in_transit.refuse(
                 in_transit.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows})
             )
-        outside = (flow for flows in self._inputs(sockets).outside.values() for flow in flows)
+        outside = [flow for flows in self._inputs(sockets).outside.values() for flow in flows]
+        if outside and resets_idle:
+            idle = _idle(sockets)
+            outside = [flow for flow in outside if flow not in idle]
         held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
         return held + in_transit.evidence_lines(queued)
 
@@ -318,14 +329,22 @@ def _flows(sockets: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Flow, str]]:
             yield flow, described["state"]
 
 
-def _outside(kind: str, evidence: str) -> Finding:
+def _idle(sockets: Sockets) -> set[Flow]:
+    """Return the connections that are known to be idle. Agents of the first three releases don't say."""
+    return {flow_of(one) for described in sockets.values() for one in described if one.get("idle")}
+
+
+def _outside(kind: str, evidence: str, *, may_reset: bool) -> Finding:
     if kind == "udp":
         what = "a UDP socket is connected to a process outside the job, which will see another sender"
         return Finding("udp-outside", Severity.WARNING, what, evidence)
+    if may_reset:
+        what = "an idle connection to a process outside the job is reset, as a restart would reset it"
+        return Finding(TCP_OUTSIDE, Severity.WARNING, what, evidence)
     return Finding(
-        "tcp-outside",
+        TCP_OUTSIDE,
         Severity.REFUSAL,
         "a connection to a process outside the job can't be migrated: it would be reset",
         evidence,
-        "close it first, or pass --force if the program reconnects",
+        "close it first. If the program reconnects, --or-restart accepts an idle connection, and --force any",
     )

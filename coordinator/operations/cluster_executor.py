@@ -71,15 +71,13 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
-
-_TCP_OUTSIDE = "tcp-outside"
 
 
 class ClusterExecutor(Executor):
@@ -539,9 +537,9 @@ def without_inner_connections(
         return words[-3], now(words[-1])
 
     inner = {
-        ends(finding) for found in findings.values() for finding in found if finding["code"] == _TCP_OUTSIDE
+        ends(finding) for found in findings.values() for finding in found if finding["code"] == TCP_OUTSIDE
     }
     return {
-        tree: [f for f in found if f["code"] != _TCP_OUTSIDE or ends(f)[::-1] not in inner]
+        tree: [f for f in found if f["code"] != TCP_OUTSIDE or ends(f)[::-1] not in inner]
         for tree, found in findings.items()
     }

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.migration.migrate import migrate
 from cw_snapshot.coordinator.migration.plan import MigrationReport, MigrationRequest
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.connections import LateOutsideConnectionError
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
@@ -93,11 +94,9 @@ def evacuate(
             chosen = replace(request, destinations=list(spares.values()))
             report = migrate(chosen, site, progress, plan_only=how.plan_only)
         except CwError as error:
-            if (
-                not how.or_restart
-                or error.exit_code is not ExitCode.REFUSED
-                or error.code in _RESTART_WOULD_FAIL
-            ):
+            # A transfer whose reader keeps up looks idle until the job is stopped.
+            refused = error.exit_code is ExitCode.REFUSED or error.code == LateOutsideConnectionError.code
+            if not (how.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
             with jobs.restart_lock(job.id):

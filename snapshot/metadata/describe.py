@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.records import FileRecord, directories
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.net import queues
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.kernel_files import cgroup_files, open_files
 from cw_snapshot.snapshot.memory.families import ForkFamily
@@ -222,7 +223,7 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
 
 def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
     """Return the kind, state and endpoints of each TCP and UDP socket of a running tree, from /proc/PID/net
-    (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`.
+    (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`, with `idle` added.
 
     :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
     """
@@ -238,6 +239,7 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
                             "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
                             "local": _endpoint(row[1]),
                             "remote": "" if remote.endswith(":0") else remote,
+                            "idle": queues.is_idle_row(row),
                         }
                     )
     return found

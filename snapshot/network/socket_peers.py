@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
+from cw_snapshot.snapshot.kernel.net import queues
 from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors, socket_rows
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
@@ -29,6 +30,8 @@ class TcpConnection:
     local: tuple[str, int]
     remote: tuple[str, int]
     inode: int
+    idle: bool = True
+    """Whether its queues are too short for a transfer in progress."""
 
     def __str__(self) -> str:
         return f"{self.local[0]}:{self.local[1]} -> {self.remote[0]}:{self.remote[1]}"
@@ -53,7 +56,9 @@ def tcp_connections(pid: int) -> Iterator[TcpConnection]:
     """Yield the live TCP connections of a process's network namespace."""
     for words in _tcp_rows(pid):
         if words[3] in _ESTABLISHED:
-            yield TcpConnection(_address(words[1]), _address(words[2]), int(words[9]))
+            yield TcpConnection(
+                _address(words[1]), _address(words[2]), int(words[9]), queues.is_idle_row(words)
+            )
 
 
 def flows() -> set[Flow]:

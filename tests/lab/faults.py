@@ -14,6 +14,7 @@ such call to an agent.
 - VICTIM: `worker`, `agent`, `guard`, `criu` or `all` but criu is killed, `hang` stops the worker,
   `agent-hang` the agent, and `cut` takes the node's management NIC down; `pid=PID` kills that process,
   `every=NAME` kills the node's processes of that name, and `cut-data` drops all on its first NIC;
+  `slow-routes=SECONDS` makes the worker wait so long after each change of its address translations;
 - SIDE: `before`, `after`, or `in=SECONDS` after the phase has begun;
 - PHASE: one of the barrier's.
 
@@ -71,6 +72,25 @@ def kill_every(name: str) -> bool:
     return found
 
 
+def slow_routes(seconds: float) -> None:
+    from cw_snapshot.snapshot.kernel.net import conntrack
+    from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
+
+    def delay(owner: Any, name: str) -> None:
+        step = getattr(owner, name)
+
+        def delayed(*words: Any) -> Any:
+            result = step(*words)
+            time.sleep(seconds)
+            return result
+
+        setattr(owner, name, delayed)
+
+    delay(conntrack, "forget")
+    delay(conntrack, "forget_leading_to")
+    delay(RouteHolder, "_send")  # once for each of the two tables
+
+
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
     from cw_snapshot.lab.topology import MANAGEMENT
@@ -80,6 +100,8 @@ def strike(victim: str, work: Any) -> bool:
         match victim.partition("=")[0]:
             case "every":
                 return kill_every(victim.partition("=")[2])
+            case "slow-routes":
+                slow_routes(float(victim.partition("=")[2]))
             case "pid":
                 os.kill(int(victim.partition("=")[2]), signal.SIGKILL)
             case "cut-data":

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.engine import eventually
+from tests.engine import Engine, eventually
 from tests.lab.cluster import Cluster
-from tests.lab.conftest import Losses
+from tests.lab.conftest import Losses, MakeLab
+from tests.lab.faulty import Faulty
 
 pytestmark = pytest.mark.lab
 
@@ -110,3 +112,79 @@ def test_translation_survives_a_flush_and_its_holder_and_ends_with_the_job(clust
     mesh.signal_agents(signal.SIGKILL)
     cluster.kill()
     eventually("nothing is left", lambda: not mesh.tables() and not mesh.holders(), 30)
+
+
+# Rank 1 dials when it is told to. Keepalives make both kernels send each second, also in the pause.
+KEPT_ALIVE = """
+import os, socket, time
+if os.environ["NODE_RANK"] == "0":
+    link = socket.create_server(("", 9000)).accept()[0]
+else:
+    while not os.path.exists("dial"): time.sleep(0.05)
+    link = socket.create_connection((os.environ["MASTER_ADDR"], 9000))
+link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+for option, value in ((socket.TCP_KEEPIDLE, 1), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 120)):
+    link.setsockopt(socket.IPPROTO_TCP, option, value)
+open("connected", "w").close()
+while not os.path.exists("talk"): time.sleep(0.05)
+link.send(b"x")
+assert link.recv(1) == b"x"
+"""
+
+
+@pytest.mark.parametrize("last", ["n4", pytest.param("n1", id="the-dialled-address", marks=pytest.mark.slow)])
+def test_a_redirected_connection_survives_a_delay_between_any_two_steps_of_a_switch(
+    engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch, last: str
+) -> None:
+    cluster = Faulty(engine, make_lab, monkeypatch, nodes=4)
+    folder = engine.folder
+    engine.ok(
+        "run", "--job-id", "train", "--nodes", "n1,n2", "--", sys.executable, "-c", KEPT_ALIVE, cwd=folder
+    )
+    cluster.migrate("n1", "n3")
+    (folder / "dial").touch()
+    eventually("it has dialled the first address", (folder / "connected").exists)
+    words = ("migrate", "train", "--from", "n3", "--to", last, "--max-pause", "60s")
+    done = cluster.strike("slow-routes=1.2", "before", "switch", *words)
+    assert done.returncode == 0, done.stderr
+    (folder / "talk").touch()
+    assert engine.run("wait", "train").code == 0, cluster.logs()
+
+
+# A client of a server outside, which reconnects. It reads a download slowly.
+CLIENT = """
+import socket, sys, time
+while True:
+    link = socket.create_connection((sys.argv[1], 9000))
+    try:
+        if link.recv(1): time.sleep(999)
+    except ConnectionError: pass
+"""
+SERVER = """
+import socket, sys
+with socket.create_server(("", 9000)) as server:
+    print("listens", flush=True)
+    idle = server.accept()[0]
+    print("accepted", flush=True)
+    downloading = server.accept()[0]
+    downloading.sendall(bytes(32 << 10))
+    print("sent", flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_an_idle_connection_to_the_outside_is_reset_and_a_transfer_is_not(cluster: Cluster) -> None:
+    engine, outside = cluster.engine, cluster.lab.node("n4")
+    command = [*namespaces.command_prefix(outside.namespace), sys.executable, "-c", SERVER]
+    server = engine.other_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert server.stdout.readline() == b"listens\n"
+    address = str(outside.nics[0].ipv4.ip)
+    engine.ok("run", "--job-id", "train", "--nodes", "n1", "--", sys.executable, "-c", CLIENT, address)
+    assert server.stdout.readline() == b"accepted\n"
+    migrate = ("migrate", "train", "--max-pause", "60s", "--json")
+    assert engine.run(*migrate, "--from", "n1", "--to", "n2").code == 3
+    assert not engine.ok(*migrate, "--from", "n1", "--to", "n2", "--or-restart").json["restarted"]
+    assert server.stdout.readline() == b"sent\n"
+    report = engine.ok(*migrate, "--from", "n2", "--to", "n3", "--or-restart").json
+    assert report["restarted"]
+    assert f"{address}:9000" in str(report["notes"])

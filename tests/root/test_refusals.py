@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -116,6 +117,11 @@ def test_a_tcp_connection_to_the_outside_is_told(engine: Engine) -> None:
             assert (finding["code"], finding["severity"]) == ("tcp-outside", "warning")
             assert f"127.0.0.1:{port}" in finding["evidence"]
             assert "note: a connection to a process outside" in engine.ok("take", "client").err
+            accepted.sendall(bytes(20 << 10))
+            warned = engine.ok("take", "client").err
+            assert re.search(rf"^warning: a transfer .* in progress.* fd 3 .*:{port}\]; fix", warned, re.M), (
+                warned
+            )
 
 
 def test_a_program_in_a_memfd_is_refused(engine: Engine) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.kernel.net import conntrack, nft, queues
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import from_words, to_words, unmapped
 from cw_snapshot.snapshot.network.translation import route_records
@@ -127,7 +127,7 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     it once for each dump.
 
     :returns: the tree's TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes
-        them.
+        them, with `idle` added.
     :raises UntraceableConnectionError: nothing changed.
     """
     resolver, found, changed = AddressResolver(root_pid), [], False
@@ -137,7 +137,9 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
         if local is None or (kind := _KINDS.get(isk.proto)) is None:
             continue
         state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""
-        summary = {"kind": kind, "state": state, "local": f"{unmapped(local)}:{isk.src_port}", "remote": ""}
+        summary: dict[str, Any] = {"kind": kind, "state": state, "remote": ""}
+        summary["local"] = f"{unmapped(local)}:{isk.src_port}"
+        summary["idle"] = _queued_bytes(folder, isk.ino) < queues.TRANSFER_BYTES
         if seen is not None and isk.dst_port:
             flow = Flow(kind, str(unmapped(local)), isk.src_port, str(unmapped(seen)), isk.dst_port)
             real = resolver.remote(flow)
@@ -151,6 +153,16 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
         shutil.copy(folder / "files.img", original_images(folder))
         images.store(folder / "files.img", entries)
     return found
+
+
+def _queued_bytes(folder: Path, inode: int) -> int:
+    """Return the size of a socket's queues in criu's images, and of a short header. The image is not parsed,
+    because the job is paused.
+    """
+    try:
+        return (folder / f"tcp-stream-{inode:x}.img").stat().st_size
+    except FileNotFoundError:  # it is no connection
+        return 0
 
 
 def rewrite_if_migrated(folder: Path, root_pid: int) -> None:

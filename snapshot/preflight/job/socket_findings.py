@@ -6,9 +6,10 @@ import resource
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -22,6 +23,17 @@ batch of up to 252 that it copies from a process of the job at a time (criu/para
 """
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
 _SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)
+# Both have one code, by which a coordinator of any release drops those about connections within the job.
+_IDLE = Finding(
+    TCP_OUTSIDE, Severity.WARNING, "a connection to a process outside the job: after a restore it is reset"
+)
+_IN_TRANSFER = Finding(
+    TCP_OUTSIDE,
+    Severity.WARNING,
+    "a transfer to or from a process outside the job is in progress: after a restore it is reset, and a job "
+    "that does not retry dies or skips data",
+    fix="make the job resume at its offset, or fetch whole files before it reads them",
+)
 
 
 def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding]:
@@ -69,10 +81,6 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
             "of the agent's service",
         )
     for connection in tcp_to_outside(tree.root.pid, holder):
-        yield Finding(
-            "tcp-outside",
-            Severity.WARNING,
-            "a connection to a process outside the job: after a restore it is reset",
-            f"{holder[connection.inode]} {connection}",
-        )
+        finding = _IDLE if connection.idle else _IN_TRANSFER
+        yield replace(finding, evidence=f"{holder[connection.inode]} {connection}")
     yield from unix.findings(tree.root.pid, facts)

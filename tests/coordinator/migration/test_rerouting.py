@@ -9,6 +9,7 @@ import pytest
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, place
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.snapshot.findings import Severity
 
 NODES = {f"n{n}": {"eth0": [f"10.0.0.{n}"], "docker0": ["172.17.0.1"]} for n in range(1, 8)}
 JOB = ClusterJob("job", 1, ["n1", "n2", "n4"], [], "")
@@ -79,3 +80,20 @@ def test_the_paths_of_connections_between_nodes() -> None:
     sockets = {1: [tcp("10.0.0.2:5000", remote) for remote in remotes]}
     paths = Rerouting(JOB, {"n2": "n3", "n4": "n5"}, NODES).peers(1, sockets)
     assert paths == [("10.0.0.3", 0, "10.0.0.1"), ("10.0.0.3", 2, "10.0.0.5")]
+
+
+@pytest.mark.parametrize(
+    ("reported", "resets_idle", "refused"),
+    [
+        ({"idle": True}, True, False),
+        ({"idle": True}, False, True),
+        ({"idle": False}, True, True),
+        ({}, True, True),
+    ],
+)
+def test_only_a_connection_that_is_known_to_be_idle_may_be_reset(reported, resets_idle, refused) -> None:
+    move = Rerouting(JOB, {"n2": "n3"}, NODES)
+    sockets = {1: [tcp("10.0.0.2:5", "192.0.2.1:80") | reported]}
+    (finding,) = move.findings(sockets, resets_idle=resets_idle)
+    assert (finding.severity is Severity.REFUSAL) == refused
+    assert bool(move.refuse_lost(sockets, [], resets_idle=resets_idle)) == refused
