@@ -55,7 +55,7 @@ from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
 from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight import restorability
-from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings
+from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings, waiting_init
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
@@ -294,6 +294,8 @@ class TreeTake:
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
+        if waiting_init.CODE in self._foreseen:
+            refuse = errno.ECANCELED
         journal.request_shadows([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
         session.make_shadows(
             lambda: self._time_left(self._limits.shadow), lambda: self._copy_without_shadow(journal)

@@ -112,6 +112,21 @@ def test_a_job_goes_through_two_new_containers(
         eventually("it dies with its placeholder", lambda: not alive(init))  # noqa: B023
 
 
+@pytest.mark.parametrize(
+    "wait", ["os.wait()", pytest.param("os.waitid(os.P_ALL, 0, os.WEXITED)", marks=pytest.mark.slow)]
+)
+def test_a_pid_1_that_waits_for_any_child_gets_no_shadow(engine: Engine, podman: Podman, wait: str) -> None:
+    code = f"import os, sys\nif not os.fork(): os.execvp(sys.argv[1], sys.argv[1:])\n{wait}"
+    box = start(podman, ["python3", "-c", code, *PAIR])
+    report = engine.ok(*taking(box), "--json").json
+    assert "pid-1-waits" in [finding["code"] for finding in report["findings"]]
+    assert report["without_shadow"]
+    counts(box)
+    box.remove()
+    engine.ok(*into(box := start(podman, WAITS)))
+    counts(box)
+
+
 def test_dead_shadows_do_not_pile_up_below_pid_1(engine: Engine, podman: Podman) -> None:
     box = start(podman, PAIR)
     engine.ok(*taking(box))

@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.preflight.job import (
     outside_writers,
     short_transfers,
     socket_findings,
+    waiting_init,
 )
 from cw_snapshot.snapshot.runtimes.container import Container
 
@@ -92,6 +93,7 @@ def check_job(
     if container:
         findings += preflight_checks.findings(container.init, facts)
         findings += stdio.find_streams(tree, container.init).findings
+        findings += waiting_init.findings(container.init)
     findings += orphan_findings.findings(tree)
     findings += socket_findings.confirmed_findings(tree, facts)
     findings += outside_writers.findings(facts)

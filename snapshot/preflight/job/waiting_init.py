@@ -1,0 +1,50 @@
+"""Preflight check for a container's pid 1 that could take a shadow's end for the end of its command.
+
+The kernel makes pid 1 the parent of every shadow in its container. A program that calls wait(2) once and then
+exits, as `setsid -w` does, would so end the container. We can't see what a program does with the result of
+its wait. So a take makes no shadows below an unknown pid 1 that waits for any child.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.orphans import CONTAINER_INITS
+
+CODE = "pid-1-waits"
+_SHELLS = frozenset({"ash", "bash", "busybox", "dash", "ksh", "sh", "zsh"})
+"""A shell compares the pid that it has waited for with those of its commands."""
+_PID_BITS = 0xFFFFFFFF
+
+
+def findings(init: int) -> Iterator[Finding]:
+    """Yield a warning if the process `init` waits for any child now, and is no known init or shell."""
+    with suppress(procfs.ProcessGoneError, OSError):
+        name = procfs.read_stat(init).comm
+        # A shell that runs a script has the script's name.
+        program = (procfs.PROC / f"{init}/exe").readlink().name
+        if {name, program} & (CONTAINER_INITS | _SHELLS):
+            return
+        if any(waits_for_any_child(call) for _, call in procfs.blocked_calls(init)):
+            yield Finding(
+                CODE,
+                Severity.WARNING,
+                "the pause is longer: all memory is copied in it, because the container's pid 1 waits for "
+                "any child, and might exit when a shadow ends",
+                f"pid {init} ({name})",
+                "for a short pause, start the container's command behind cw-standby or an init such as tini",
+            )
+
+
+def waits_for_any_child(call: Sequence[int]) -> bool:
+    """Return whether a system call, given as its number and arguments, waits without naming a child."""
+    number, first, *_ = call
+    if number == call_number("wait4"):
+        pid = first & _PID_BITS
+        return not 0 < pid <= _PID_BITS // 2  # 0 and negative numbers name groups, or all
+    return number == call_number("waitid") and first in (os.P_ALL, os.P_PGID)
