@@ -168,6 +168,14 @@ def _parse_owners(given: Any) -> tuple[str, ...]:
     return owners
 
 
+def _parse_cpu_flags(given: Any) -> tuple[str, ...]:
+    flags = tuple(flag.lower() for flag in _words(given))
+    for flag in flags:
+        if not re.fullmatch(r"\w+", flag, re.ASCII):
+            raise ValueError(f"{flag!r} is not a flag of /proc/cpuinfo, such as rdseed")
+    return flags
+
+
 def parse_variables(given: Any) -> tuple[str, ...]:
     """Parse a list or comma-separated string of environment variable names, in which `*` is a wildcard.
 
@@ -241,6 +249,8 @@ class Settings:
     """
     strict_start: bool = False
     """Refuse a start or restore that has preflight findings, instead of printing warnings."""
+    ignore_cpu_flags: tuple[str, ...] = ()
+    """Flags of /proc/cpuinfo that this node may lack although a job's earlier node had them."""
     keep_operations: int = 1000
     """How many of the newest operation records to keep."""
     keep_operations_for: timedelta = timedelta(days=180)
@@ -355,6 +365,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "trust": _parse_switch,
     "trusted_owners": _parse_owners,
     "strict_start": _parse_switch,
+    "ignore_cpu_flags": _parse_cpu_flags,
     "keep_operations": partial(_parse_number, _MAX_COUNT),
     "keep_operations_for": parse_duration,
     "keep_ended_jobs_for": parse_age,

@@ -68,9 +68,9 @@ from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
-_INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS|UPLOADS)")
+_INHERITED_SETTINGS = re.compile("_(AUDIT_|IGNORE_CPU_FLAGS|STRICT_START|TRUSTED_OWNERS|UPLOADS)")
 """Matches the names of the environment variables through which an agent passes some of its own settings on to
-its workers: those of the audit trail, `strict_start`, `trusted_owners` and `uploads`.
+its workers: those of the audit trail, `ignore_cpu_flags`, `strict_start`, `trusted_owners` and `uploads`.
 """
 _S3 = ("cw_snapshot.storage.backends.s3",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")

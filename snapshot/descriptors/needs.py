@@ -20,7 +20,7 @@ KEY = "node_needs"
 _ESTABLISHED = 1
 _EXTERNAL = 1
 """criu's flag for a unix socket outside the job (USK_EXTERN, criu/sk-unix.c)."""
-_HUGE_SHIFT, _MAP_NORESERVE = 26, 0x4000
+_HUGE_SHIFT = 26
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ def _huge_bytes(folder: Path) -> Counter[int]:
     total, shared = Counter[int](), Counter[int]()
     for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
         for vma in images.vmas(folder, pid):
-            if vma.hugetlb and not vma.flags & _MAP_NORESERVE:
+            if vma.hugetlb and not vma.flags & images.MAP_NORESERVE:
                 size = vma.end - vma.start
                 if not vma.flags & images.MAP_PRIVATE:
                     size = max(0, size - shared[vma.file_id])

@@ -76,7 +76,12 @@ DELETED = _row(
     "files/special/deleted_links.py",
     _NODE,
 )
-FOLDER = _row("folder", "a folder at its path", _PATHS)
+FOLDER = _row(
+    "folder",
+    "a folder at its path; if half read, in the same order",
+    _PATHS,
+    "descriptors/folder_positions.py",
+)
 LINK = _row("symbolic link (O_PATH)", "a link at its path", _NODE)
 KERNEL_FILE = _row("file of /proc, /sys or a cgroup", "its counterpart on the node", "kernel_files/rules.py")
 PIPE = _row("pipe", "both ends in the job, or it is the job's stdio", "descriptors/pipes.py")

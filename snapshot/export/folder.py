@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.image_edits import repairs
+from cw_snapshot.snapshot.image_edits import large_mappings, repairs
 from cw_snapshot.snapshot.image_edits.skeleton import (
     append_to_log,
     clear_death_signal,
@@ -135,6 +135,7 @@ class CriuExport:
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
         self._point_at_old_libraries()
         repairs.before_export(folder)
+        large_mappings.skip_reservation(folder)
         clear_death_signal(folder)
         mark_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from cw_snapshot.snapshot.kernel import architecture, procfs
 
 CAP_SYS_TIME = 25
 """The number of the capability that setting the clocks of a time namespace needs (linux/capability.h)."""
+IGNORED_FLAGS_CODE = "cpu-flags-ignored"
 
 _INSTRUCTION_PREFIXES = (
     "3dnow",
@@ -64,6 +65,19 @@ _INSTRUCTION_PREFIXES = (
 )
 """The prefixes of the flags in /proc/cpuinfo that name CPU instructions which a job may use, so that a
 restore needs them too (arch/x86 cpufeatures.h). The other flags describe the kernel, bugs and virtualisation.
+"""
+HARMLESS_FLAGS = {
+    "3dnowprefetch": "PREFETCHW is a hint, which other 64-bit processors skip",
+    "cldemote": "a hint, which other processors skip",
+    "clzero": "only AMD has it, and no compiler or library emits it by itself",
+    "erms": "only says that REP MOVSB is fast; every processor has that instruction",
+    "fsrm": "only says that a short REP MOVSB is fast",
+    "rtm_always_abort": "says that transactions are turned off, and names no instruction",
+    "xsaveerptr": "describes what XSAVE stores, and names no instruction",
+    "xsaves": "only the kernel may execute it",
+}
+"""The flags with those prefixes that a node may lack, each with the reason. docs/reference/platforms.md lists
+them. `rtm` and `rdseed` are not here: glibc and libstdc++ choose code by them.
 """
 
 
@@ -156,7 +170,7 @@ def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
         )
 
 
-def _check_processor(recorded: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> Iterator[Finding]:
     def refusal(code: str, what: str, evidence: str = "") -> Finding:
         return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
 
@@ -168,9 +182,18 @@ def _check_processor(recorded: Mapping[str, Any]) -> Iterator[Finding]:
     if page_size(recorded) != str(procfs.PAGE_SIZE):
         evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
         yield refusal("page-size", "this kernel has another page size", evidence)
-    if missing := sorted(set(recorded["instructions"]) - cpu_instructions()):
+    lacking = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
+    if accepted := sorted(lacking.intersection(ignored)):
+        what = "this processor lacks instructions of `ignore_cpu_flags`; a job that uses them dies of SIGILL"
+        yield Finding(IGNORED_FLAGS_CODE, Severity.WARNING, what, " ".join(accepted))
+    if missing := sorted(lacking.difference(ignored)):
         what = "this processor lacks instructions that the job may use; it would die of SIGILL"
-        yield refusal("cpu-features", what, " ".join(missing))
+        fix = (
+            "restore on a node of the same kind. To risk that death, at once or hours later, give this node "
+            f"the setting `ignore_cpu_flags: {','.join(missing)}`. "
+            "docs/reference/platforms.md says how to start jobs for unlike nodes"
+        )
+        yield Finding("cpu-features", Severity.REFUSAL, what, " ".join(missing), fix)
     elif recorded.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
         evidence = f"{recorded['sve_bits']} bits at the take, {architecture.sve_bits()} here"
         yield refusal("cpu-features", "this processor's SVE vectors have another length", evidence)
@@ -179,11 +202,15 @@ def _check_processor(recorded: Mapping[str, Any]) -> Iterator[Finding]:
         yield refusal("cpu-features", what, "paca")
 
 
-def check_compatibility(recorded: Mapping[str, Any], criu: Criu) -> list[Finding]:
+def check_compatibility(
+    recorded: Mapping[str, Any], criu: Criu, ignored_flags: Collection[str] = ()
+) -> list[Finding]:
     """Return the refusals that keep a snapshot from being restored on this machine, such as missing CPU
     instructions or an older criu. `recorded` describes the machine on which it was taken.
+
+    :param ignored_flags: processor flags whose lack is only a warning.
     """
-    found = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded)]
+    found = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded, ignored_flags)]
     made_by = tuple(int(part) for part in recorded["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.

@@ -137,6 +137,13 @@ _TREE: Shape = {
     "locked_files?": [_text],
     "directories": [_path],
     "places?": [_PLACE],
+    "folder_positions?": [
+        {
+            "path": _path,
+            "position": lambda found: type(found) is int and 0 <= found < 1 << 63,
+            "names": [lambda found: _text(found) and "/" not in str(found)],
+        }
+    ],
     "library_copies?": {"*": _text},
     "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
     "node_needs?": {

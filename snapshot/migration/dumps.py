@@ -180,6 +180,7 @@ class FinalDump(_MigrationDump):
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None
         metadata = self._describe(self._files.records) | stored | self._namespaces.metadata(self._images)
+        metadata |= self._files.folder_positions
         return ImageBundle(metadata, read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:

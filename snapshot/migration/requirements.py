@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -104,17 +104,22 @@ def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
 
 
 def check_target(
-    required: Mapping[str, Any], addresses: AddressMap, criu: Criu, root: Root = ROOT
+    required: Mapping[str, Any],
+    addresses: AddressMap,
+    criu: Criu,
+    root: Root = ROOT,
+    ignored_flags: Collection[str] = (),
 ) -> list[Finding]:
     """Return the findings about migrating a tree to this node. If there is a pre-copy, that compares the
     contents of files.
 
     :param root: the root folder that the tree will have.
+    :param ignored_flags: processor flags that this node may lack.
     :raises RestoreRefusedError: it would not get the GPUs, the driver or the RDMA devices that it needs.
     """
     sockets = [{**s, "local": addresses.source_text(s["local"])} for s in required["sockets"]]
     return [
-        *platform_info.check_compatibility(required["platform"], criu),
+        *platform_info.check_compatibility(required["platform"], criu, ignored_flags),
         *bound_ports.findings(sockets),
         *_check_memory(required),
         *RestoredTuning(required).findings,

@@ -93,6 +93,8 @@ class _TargetRestore(TreeRestore):
             lacking += self._files.lock_conflicts(needed.locks)
             if lacking:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
+            if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
+                self._check_folder_positions()
             self._old.write_copies(self._files.decisions, files.write_file, self.images)
 
     def write_directly(self) -> PageStaging:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -236,13 +236,13 @@ class GpuTreeRestore(TreeRestore):
     _restored_pids: Sequence[int] = ()
 
     def plan(
-        self, policy: FilePolicy, redirect_to: Path | None = None
+        self, policy: FilePolicy, redirect_to: Path | None = None, ignored_flags: Collection[str] = ()
     ) -> tuple[list[Finding], list[FileDecision]]:
         self._pairs, warnings = check_gpus(self._metadata, self._target.root)
         if stored := self._metadata["gpu"].get("arenas"):
             self._arenas = RestoredArenas(stored, self._pairs)
             self._arenas.check_room()
-        findings, decisions = super().plan(policy, redirect_to)
+        findings, decisions = super().plan(policy, redirect_to, ignored_flags)
         return findings + warnings, decisions
 
     @property

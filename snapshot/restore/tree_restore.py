@@ -17,9 +17,10 @@ SIGCHLD pushes a frame on the stack, our write of the stack overwrites it, and t
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.descriptors import locks, needs, node_findings, posix_locks
+from cw_snapshot.snapshot.descriptors import folder_positions, locks, needs, node_findings, posix_locks
 from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
@@ -37,8 +38,9 @@ from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard
-from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.image_edits import large_mappings, skeleton
 from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.launch import (
@@ -141,6 +143,7 @@ class TreeRestore:
         self._log_level = log_level
         self._guard: Guard | None = None
         self._went = False
+        self._keeps_files = False
         self._locked = False
         self._status = status
         self._image_sinks: list[FileSink] = []
@@ -184,13 +187,17 @@ class TreeRestore:
             raise privileges.NotTrustedError(owner=self.owner, evidence=sorted(set(lines)))
 
     def plan(
-        self, policy: FilePolicy, redirect_to: Path | None = None
+        self, policy: FilePolicy, redirect_to: Path | None = None, ignored_flags: Collection[str] = ()
     ) -> tuple[list[Finding], list[FileDecision]]:
         """Check that the tree can be restored here, and return the warnings and what the restore would do to
         its files. Nothing is changed. Raises :class:`RestoreRefusedError` or `FilesDifferError` if it can't.
+
+        :param ignored_flags: processor flags that this node may lack.
         """
         _refuse(findings := self._target.findings())
-        findings += platform_info.check_compatibility(self._metadata["platform"], self._criu)
+        findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
+        # A restore prints its notes, and only a plan prints its findings.
+        self.notes += [str(one) for one in findings if one.code == platform_info.IGNORED_FLAGS_CODE]
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
         needed = needs.from_metadata(self._metadata)
         with self._target.network():
@@ -199,10 +206,20 @@ class TreeRestore:
         _refuse([*findings, *locks.lease_findings(self._files.records, self._target.root)])
         decisions = self._files.plan(policy, redirect_to, str(self._output))
         _refuse(self._files.lock_conflicts(needed.locks))
+        self._keeps_files = policy is FilePolicy.KEEP
+        if self._target.root == ROOT:  # a container's folders are complete only after prepare()
+            findings += self._check_folder_positions()
         self._require_trust(
             self._target.plan_needs_trust(self._metadata, self._files.created_files, self.owner)
         )
         return findings + self.tuning.findings + self._files.findings, decisions
+
+    def _check_folder_positions(self) -> list[Finding]:
+        """Refuse a folder that the job would list wrongly, and return the warnings about others."""
+        check = partial(folder_positions.findings, self._metadata, self._target.root, keep=self._keeps_files)
+        found = self._access.call(check)
+        _refuse(found)
+        return found
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Create the restore's work folder, and return a writable file in it for each of criu's images that
@@ -226,6 +243,7 @@ class TreeRestore:
         """Start criu early, so that the job's pages can be loaded into its memory, from where the restored
         tasks inherit them. The images may be those of a pre-copy.
         """
+        large_mappings.skip_reservation(self.images)
         staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
@@ -294,6 +312,8 @@ class TreeRestore:
         own = self._status.parent
         self._to_log = log_pipe.to_pipe(self.images, self._output) if self._target.logs else {}
         self._files.prepare(self.images, write_file, tag=tag, tree=self._number, own=own, notes=self.notes)
+        self.notes += map(str, self._check_folder_positions())
+        large_mappings.skip_reservation(self.images)
         skeleton.clear_death_signal(self.images)
         skeleton.mark_stopped(self.images)
         rewrite(self.images, self._addresses)

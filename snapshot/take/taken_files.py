@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
+from cw_snapshot.snapshot.descriptors import folder_positions
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
@@ -69,6 +70,8 @@ class TakenFiles:
         """
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
+        self.folder_positions: dict[str, Any] = {}
+        """The fields of the tree's metadata about the folders that the job is listing."""
 
     def preflight(self) -> list[Finding]:
         """Return the warnings and refusals about storing the files that the job's container has written; none
@@ -209,5 +212,6 @@ class TakenFiles:
         self._findings += folders.findings
         needed += required_paths.from_images(images, self._root)
         self.places = required_paths.inspect_paths(needed, self._root, job.began, self._evidence.records)
+        self.folder_positions = folder_positions.to_metadata(images, self._root)
         if self._changes:
             self.places = [place for place in self.places if place.path not in self._changes]

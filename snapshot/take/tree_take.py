@@ -420,6 +420,7 @@ class TreeTake:
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
         described[needs.KEY] = needs.from_images(self._images).to_json()
+        described |= self._files.folder_positions
         return described | self._files.metadata() | self._namespaces.metadata(self._images)
 
     def kill(self) -> None:

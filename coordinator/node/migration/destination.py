@@ -98,8 +98,9 @@ class DestinationParticipant(MigrationParticipant):
 
     def _check(self, addresses: AddressMap) -> None:
         request, required = self._request, self._source["outline"]
+        ignored = self._settings.ignore_cpu_flags
         if "container" not in required:
-            self._findings += check_target(required, addresses, find_criu())
+            self._findings += check_target(required, addresses, find_criu(), ignored_flags=ignored)
             return
         if self._container.get("alone"):
             self._use_own_store()
@@ -109,7 +110,7 @@ class DestinationParticipant(MigrationParticipant):
         self._findings += container_requirements.check(required, target, trust=request.trust)
         if not refusals(self._findings):  # a wrong image or volume explains the files that differ
             with target.network():
-                self._findings += check_target(required, addresses, find_criu(), target.root)
+                self._findings += check_target(required, addresses, find_criu(), target.root, ignored)
 
     def _new_target(self, addresses: AddressMap) -> MigrationTarget:
         record = self._source["record"]

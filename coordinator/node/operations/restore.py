@@ -195,7 +195,7 @@ class RestoreParticipant(Participant):
         )
         if not request.plan_only and self._settings.threads > 1:
             self._start_prefetch(reader, self._parallel, memory)
-        findings, decisions = node.plan(request.files, request.redirect_to)
+        findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)
         volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
         findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
         self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)

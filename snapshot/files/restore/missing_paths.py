@@ -109,15 +109,15 @@ def create_missing(
 
 
 def clear_modes(folder: Path) -> None:
-    """Make criu accept folders and FIFOs with any mode. It would refuse a changed mode (criu/files-reg.c,
-    open_path), such as that of `/` on another machine, although nothing depends on it.
+    """Make criu accept files, folders and FIFOs with any mode. It would refuse a changed mode
+    (criu/files-reg.c, open_path), such as that of `/` on another machine, although nothing depends on it.
 
     :param folder: criu's images.
     """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     for entry in entries:
-        if entry.HasField("reg") and (stat.S_ISDIR(entry.reg.mode) or stat.S_ISFIFO(entry.reg.mode)):
+        if stat.S_IFMT(entry.reg.mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO):
             entry.reg.ClearField("mode")
     images.store(path, entries)
 

@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
 
 _PERMISSIONS = 0o7777
+_EXECUTABLE = 0o111
 _KINDS = {
     stat.S_IFDIR: "a directory",
     stat.S_IFIFO: "a FIFO",
@@ -168,8 +169,7 @@ def decide(
     if not now.exists:
         return _decide_missing(record, now, policy, kind)
     if record.writable and record.append and kind in (FileKind.PLAIN, FileKind.LOG):
-        why = "" if kind is FileKind.LOG else _mode_difference(record, now)
-        return FileDecision(record, FileAction.REFUSE if why else FileAction.APPEND, why)
+        return FileDecision(record, FileAction.APPEND)
     if not (why := _difference(record, now)):
         return FileDecision(record, FileAction.USE)
     if not record.writable:
@@ -177,19 +177,13 @@ def decide(
     return _decide_changed(record, now, policy, kind, why)
 
 
-def _mode_difference(record: FileRecord, now: CurrentFile) -> str:
-    """Describe how the file's permissions have changed, or return "". criu checks the mode of every file."""
-    if record.mode & _PERMISSIONS == now.mode & _PERMISSIONS:
-        return ""
-    return f"its mode is {now.mode & _PERMISSIONS:o}, it was {record.mode & _PERMISSIONS:o}"
-
-
 def _difference(record: FileRecord, now: CurrentFile) -> str:
     """Describe how a file differs from the one at the snapshot, or return "" if the job can use it
-    as it is.
+    as it is. Permissions are not compared: the restore asks the kernel whether the job's owner may open it.
     """
-    if why := _mode_difference(record, now):
-        return why
+    # The kernel lets criu set a process's program only to an executable file, even as root.
+    if record.build_id and record.mode & _EXECUTABLE and not now.mode & _EXECUTABLE:
+        return f"it is no longer executable: chmod +x {shlex.quote(record.path)}"
     if now.size > record.size:
         return f"it grew from {record.size} to {now.size} bytes"
     if now.size < record.size:

@@ -19,7 +19,6 @@ from cw_snapshot.snapshot.memory.family_images import run_of
 from cw_snapshot.snapshot.memory.ranges import Addresses, RangeAccumulator, Ranges
 from cw_snapshot.snapshot.memory.staging.remap_table import huge_page_bytes
 
-_MAP_NORESERVE = 0x4000
 _VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
 """Bits of a mapping's `status` field in criu's images (criu/include/image.h)."""
 _STRICT_OVERCOMMIT = 2
@@ -83,7 +82,7 @@ def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
         v
         for v in mm.vmas
         if v.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE) == _VMA_REGULAR | images.VMA_ANON_PRIVATE
-        and v.flags & ~_MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
+        and v.flags & ~images.MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
         and v.prot == mmap.PROT_READ | mmap.PROT_WRITE
     ]
     guards = [(v.start, v.end - v.start) for v in mm.vmas if v.status & images.VMA_GUARD]

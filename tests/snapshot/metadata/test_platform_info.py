@@ -9,6 +9,7 @@ import pytest
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Severity
+from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.metadata.platform_info import check_compatibility, describe_machine, instructions_in
 
 
@@ -67,3 +68,25 @@ def test_another_kind_of_machine_is_refused_for_one_reason(recorded: dict[str, o
 def test_instructions_of_both_architectures() -> None:
     assert instructions_in("processor\t: 0\nflags\t\t: fpu avx2 hypervisor\n") == {"avx2"}
     assert instructions_in("processor\t: 0\nFeatures\t: fp evtstrm sve2 paca\n") == {"fp", "sve2", "paca"}
+
+
+def lacking(flags: list[str], ignored: tuple[str, ...] = ()) -> list[tuple[str, Severity, str]]:
+    recorded = describe_machine(criu(4, 2)) | {"instructions": flags, "sve_bits": "0"}
+    found = check_compatibility(recorded, criu(4, 2), ignored)
+    return [(f.code, f.severity, f.evidence) for f in found if f.code.startswith("cpu-")]
+
+
+def test_only_harmless_and_ignored_flags_may_be_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform_info, "cpu_instructions", lambda: frozenset({"avx2"}))
+    assert not lacking(["avx2", "erms", "xsaves"])
+    assert lacking(["avx2", "erms", "rtm"]) == [("cpu-features", Severity.REFUSAL, "rtm")]
+    assert lacking(["avx2", "rdseed", "rtm"], ("rtm", "avx2")) == [
+        ("cpu-flags-ignored", Severity.WARNING, "rtm"),
+        ("cpu-features", Severity.REFUSAL, "rdseed"),
+    ]
+
+
+def test_the_reference_gives_each_harmless_flags_reason() -> None:
+    page = (Path(__file__).parents[3] / "docs/reference/platforms.md").read_text()
+    for flag, reason in platform_info.HARMLESS_FLAGS.items():
+        assert f"| `{flag}` | {reason} |" in page

@@ -1,0 +1,125 @@
+"""Checks that a folder which the job is listing goes on with the same entries after a restore.
+
+criu seeks to the position that the descriptor had. A position means something only on the file system that
+gave it out: ext4, for example, orders entries by a hash with a seed of its own. In a copy of the folder, the
+job would read some entries twice and others never. Nothing identifies a shared file system on all its
+clients, so a take records the next names, and a restore compares them.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from itertools import islice
+from pathlib import Path
+from typing import Any, TypedDict
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+
+KEY = "folder_positions"
+"""The key in a tree's metadata. Snapshots of the first three releases lack it."""
+CODE = "folder-position"
+RECORDED_NAMES = 64
+_COMPARED_NAMES = 16 * RECORDED_NAMES
+"""How many names a restore reads. They are more, because the folder may have grown."""
+
+
+class FolderPosition(TypedDict):
+    """Where a descriptor of the job stands in a folder, and the names that follow."""
+
+    path: str
+    position: int
+    names: list[str]
+
+
+class Continuation(Enum):
+    """How the names that follow a position differ from those at the take."""
+
+    SAME = "same"
+    """They don't, except for entries that were deleted."""
+    UNPROVEN = "unproven"
+    """There are other names too. They may be new entries, or entries that the job has read already."""
+    WRONG = "wrong"
+    """An entry that the job has not read yet is not where it was, so the position means something else."""
+
+
+def to_metadata(folder: Path, root: Root) -> dict[str, list[FolderPosition]]:
+    """Return the metadata about each folder that the job has begun to list, by criu's images in `folder`."""
+    positions = {
+        (absolute(entry.reg.name), entry.reg.pos)
+        for entry in images.load(folder / "files.img", "fdinfo", "file_entry")
+        if stat.S_ISDIR(entry.reg.mode) and entry.reg.pos and not entry.reg.flags & os.O_PATH
+    }
+    found = []
+    for path, position in sorted(positions):
+        if path.startswith(KERNEL_FS_PREFIXES):
+            continue
+        with suppress(OSError), open_path(path, root) as held:  # a deleted folder has no entries
+            names = _names_from(held.path, position, RECORDED_NAMES)
+            found.append(FolderPosition(path=path, position=position, names=names))
+    return {KEY: found} if found else {}
+
+
+def _names_from(folder: Path, position: int, most: int) -> list[str]:
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.lseek(fd, position, os.SEEK_SET)
+        with os.scandir(fd) as entries:
+            return [entry.name for entry in islice(entries, most)]
+    finally:
+        os.close(fd)
+
+
+def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]) -> Continuation:
+    """Judge the names that follow a position `now`. No I/O.
+
+    :param recorded: the names that followed at the take.
+    :param existing: those of them that the folder still has.
+    """
+    rest = iter(now)
+    if not all(name in rest for name in existing):
+        return Continuation.WRONG
+    # If the take saw the folder's end, nothing may follow. With no name left, nothing can be compared.
+    whole = len(recorded) < RECORDED_NAMES or not existing
+    compared = now if whole else now[: len(existing)]
+    return Continuation.SAME if list(compared) == list(existing) else Continuation.UNPROVEN
+
+
+def findings(metadata: Mapping[str, Any], root: Root, *, keep: bool) -> list[Finding]:
+    """Return a finding for each folder that would go on with other entries. Call it as the job's owner.
+
+    :param keep: the user has chosen `--files keep`, so nothing is refused.
+    """
+    return [finding for one in metadata.get(KEY, ()) for finding in _check(one, root, keep)]
+
+
+def _check(one: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
+    try:
+        with open_path(one["path"], root) as held:
+            now = _names_from(held.path, one["position"], _COMPARED_NAMES)
+            existing = [name for name in one["names"] if os.path.lexists(held.path / name)]
+    except OSError:
+        return  # the checks of the job's paths refuse a folder that is missing or closed to its owner
+    continuation = compare(one["names"], existing, now)
+    if continuation is Continuation.UNPROVEN:
+        what = (
+            "the job is listing a folder that has more entries now; unless they are new, it reads them twice"
+        )
+        fix = "if this is a copy of the folder, check what the job reads"
+        yield Finding(CODE, Severity.WARNING, what, one["path"], fix)
+    elif continuation is Continuation.WRONG:
+        what = (
+            "the job is listing a folder whose order differs here; it repeats some entries and skips others"
+        )
+        fix = (
+            "use a node with the same file system, or accept that with `restore --files keep`. "
+            "A job that lists the folder at once, as with os.listdir(), can go anywhere"
+        )
+        yield Finding(CODE, Severity.WARNING if keep else Severity.REFUSAL, what, one["path"], fix)
