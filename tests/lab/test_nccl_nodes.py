@@ -133,5 +133,6 @@ def test_a_rank_of_one_node_is_killed(job: NcclJob, nodes: Faulty) -> None:
     job.take()
     for phase in ("cut", "down", "stop", "up"):
         done = nodes.strike(f"pid={job.rank(3)}", "before", phase, *TAKE)
-        assert done.returncode == (4 if phase == "cut" else 10), (phase, done)
+        # The other node's ranks end when their peer dies. On a busy machine that node may report first.
+        assert done.returncode in ((4, 6) if phase == "cut" else (10,)), (phase, done)
         job.restore("--nodes", "n1,n2")
