@@ -29,10 +29,10 @@ from cw_snapshot.coordinator.slurm_allocation import requeue, was_requeued
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
-from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.resume.supervised import SupervisedJob
+    from cw_snapshot.storage.format.commit import SnapshotRef
 
 _FINAL_OUTPUT_SECONDS = 5.0
 """Time allowed for printing a job's last output."""
