@@ -6,7 +6,7 @@ A scenario passes with the code as it is, and fails when its mutation is injecte
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -140,7 +140,7 @@ class WithoutImages(TreeRestore):
     """The rest of a restore: of processes that criu has left stopped."""
 
     def plan(
-        self, policy: FilePolicy, redirect_to: Path | None = None
+        self, policy: FilePolicy, redirect_to: Path | None = None, ignored_flags: Sequence[str] = ()
     ) -> tuple[list[Finding], list[FileDecision]]:
         return [], []
 
