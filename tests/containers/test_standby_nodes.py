@@ -48,6 +48,7 @@ def pods(engine, make_lab, podman):  # noqa: F811
     return Exchange(engine, make_lab(nodes=2, nics=1), podman, EXCHANGE)
 
 
+@pytest.mark.slow  # takes over a minute
 def test_two_containers_as_one_job(pods, undisturbed):  # noqa: F811
     boxes = pods.start("n1", "n2")
     boxes[0].await_log("starts from the beginning")

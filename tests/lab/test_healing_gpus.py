@@ -27,6 +27,7 @@ def crash_on(job: Training, node: str) -> None:  # noqa: F811
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("job", [5], ids=["five nodes"], indirect=True)
+@pytest.mark.slow  # takes minutes
 def test_a_warning_a_failed_gpu_and_a_death(job: Training, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
     monkeypatch.setenv("CW_SNAPSHOT_CACHE_SIZE", "2GiB")
     monkeypatch.setenv("CW_SNAPSHOT_LIBNVML", str(build_nvml(tmp_path)))

@@ -81,6 +81,7 @@ def test_200_migrations_in_a_row_under_a_flood(engine, make_lab):
     talk.flows()
 
 
+@pytest.mark.slow  # tests/lab/test_moved_connections.py also moves two trees at once
 def test_several_at_once(engine, make_lab, tmp_path_factory):
     cluster = Cluster(engine, make_lab(nodes=5, nics=1), EXCHANGE)
     cluster.train("n1,n2,n3", run=("--nproc-per-node", "2"), world=6)

@@ -14,6 +14,7 @@ from tests.lab.test_healing import Runner
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
 
+@pytest.mark.slow  # takes over a minute
 def test_another_machine_shows_an_outage_and_its_end(machines):
     a, b, _ = machines
     page, runner = b.engine.folder / "cw-snapshot-report.html", Runner(a)

@@ -166,6 +166,7 @@ def test_restored_by_criu_alone(talk: Talk) -> None:
     assert [script.poll() for script in scripts] == [None, None]
 
 
+@pytest.mark.slow  # takes over a minute
 def test_the_masters_address_survives_a_return_to_its_node(engine: Engine, make_lab: MakeLab) -> None:
     talk = Talk(engine, make_lab(nodes=3, nics=1))
     talk.start("n1,n2")

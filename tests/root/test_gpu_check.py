@@ -112,7 +112,8 @@ def test_a_machine_on_which_all_works() -> None:
     assert steps["take"]["facts"]["pause_seconds"] > 0
 
 
-@pytest.mark.parametrize("one_gpu", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("one_gpu", [True, False])
 def test_custom_storage(one_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
     if one_gpu:
@@ -126,6 +127,7 @@ def test_custom_storage(one_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     assert steps["custom storage: both pauses"]["facts"]["pause_ratio"] > 0
 
 
+@pytest.mark.slow
 def test_same_step() -> None:
     Path("torch.py").unlink()  # the real one, on CPUs
     steps = check("--only=same-step", "--python", sys.executable)

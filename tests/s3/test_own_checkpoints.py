@@ -72,6 +72,7 @@ def restore_each(engine: Engine, repository: Repository, snapshots: Iterable[tup
             assert found.ok, [problem.message for problem in found.problems]
 
 
+@pytest.mark.slow  # takes over a minute
 def test_with_a_directory(engine: Engine) -> None:
     holds = {2: "idle", 4: "writing", 5: "renaming"}
     repository = start(engine, str(engine.folder / "own"), *(f"{at}:{place}" for at, place in holds.items()))
