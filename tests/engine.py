@@ -231,7 +231,7 @@ class Engine:
         """End what `other_process` has started, and its children: a shell's end does not end its jobs."""
         for process in self._others:
             if process.poll() is None:
-                with suppress(procfs.ProcessGoneError):
+                with suppress(procfs.ProcessGoneError, tree.TreeGoneError):
                     tree.kill(tree.find(process.pid).members)
                 process.kill()
             process.wait()

@@ -270,7 +270,9 @@ class GpuNodes:
         for pid in self.pids:
             fake_gpu.let_go(pid)
         for root in self._roots:
-            tree.kill(tree.find(root.pid).members) if root.poll() is None else None
+            if root.poll() is None:
+                with suppress(tree.TreeGoneError):  # it has been killed, and ends just now
+                    tree.kill(tree.find(root.pid).members)
             root.wait()
 
 
