@@ -1,6 +1,8 @@
 # Runs inside the machine: run, take, kill, restore.
 export CW_SNAPSHOT_REPOSITORY=/root/repository
 trap '[ $? = 0 ] || { find /var/lib/cw-snapshot -name "*.log" -exec tail -v -n 25 {} +; dmesg | tail; }' EXIT
+# Debian's kernels have AppArmor, and without its files `doctor` fails.
+mount -t securityfs securityfs /sys/kernel/security
 
 cw() {
     echo "== $*"
