@@ -39,7 +39,7 @@ class FolderPosition(TypedDict):
     names: list[str]
 
 
-class Continuation(Enum):
+class NameComparison(Enum):
     """How the names that follow a position differ from those at the take."""
 
     SAME = "same"
@@ -77,7 +77,7 @@ def _names_from(folder: Path, position: int, most: int) -> list[str]:
         os.close(fd)
 
 
-def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]) -> Continuation:
+def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]) -> NameComparison:
     """Judge the names that follow a position `now`. No I/O.
 
     :param recorded: the names that followed at the take.
@@ -85,11 +85,11 @@ def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]
     """
     rest = iter(now)
     if not all(name in rest for name in existing):
-        return Continuation.WRONG
+        return NameComparison.WRONG
     # If the take saw the folder's end, nothing may follow. With no name left, nothing can be compared.
     whole = len(recorded) < RECORDED_NAMES or not existing
     compared = now if whole else now[: len(existing)]
-    return Continuation.SAME if list(compared) == list(existing) else Continuation.UNPROVEN
+    return NameComparison.SAME if list(compared) == list(existing) else NameComparison.UNPROVEN
 
 
 def findings(metadata: Mapping[str, Any], root: Root, *, keep: bool) -> list[Finding]:
@@ -107,14 +107,14 @@ def _check(one: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
             existing = [name for name in one["names"] if os.path.lexists(held.path / name)]
     except OSError:
         return  # the checks of the job's paths refuse a folder that is missing or closed to its owner
-    continuation = compare(one["names"], existing, now)
-    if continuation is Continuation.UNPROVEN:
+    comparison = compare(one["names"], existing, now)
+    if comparison is NameComparison.UNPROVEN:
         what = (
             "the job is listing a folder that has more entries now; unless they are new, it reads them twice"
         )
         fix = "if this is a copy of the folder, check what the job reads"
         yield Finding(CODE, Severity.WARNING, what, one["path"], fix)
-    elif continuation is Continuation.WRONG:
+    elif comparison is NameComparison.WRONG:
         what = (
             "the job is listing a folder whose order differs here; it repeats some entries and skips others"
         )

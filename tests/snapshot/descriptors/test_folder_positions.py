@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.snapshot.descriptors.folder_positions import RECORDED_NAMES, Continuation, compare
+from cw_snapshot.snapshot.descriptors.folder_positions import RECORDED_NAMES, NameComparison, compare
 
 MANY = [str(number) for number in range(RECORDED_NAMES)]
 
@@ -12,17 +12,17 @@ MANY = [str(number) for number in range(RECORDED_NAMES)]
 @pytest.mark.parametrize(
     ("recorded", "existing", "now", "expected"),
     [
-        ("abc", "abc", "abc", Continuation.SAME),
-        ("abc", "ac", "ac", Continuation.SAME),
-        ("", "", "", Continuation.SAME),
-        (MANY, MANY, [*MANY, "later"], Continuation.SAME),
-        (MANY, MANY[1:], [*MANY[1:], "later"], Continuation.SAME),
-        (MANY, MANY, ["earlier", *MANY], Continuation.UNPROVEN),
-        (MANY, [], ["any"], Continuation.UNPROVEN),
-        ("abc", "abc", "abcd", Continuation.UNPROVEN),
-        ("", "", "a", Continuation.UNPROVEN),
-        ("abc", "abc", "acb", Continuation.WRONG),
-        ("abc", "abc", "bc", Continuation.WRONG),
+        ("abc", "abc", "abc", NameComparison.SAME),
+        ("abc", "ac", "ac", NameComparison.SAME),
+        ("", "", "", NameComparison.SAME),
+        (MANY, MANY, [*MANY, "later"], NameComparison.SAME),
+        (MANY, MANY[1:], [*MANY[1:], "later"], NameComparison.SAME),
+        (MANY, MANY, ["earlier", *MANY], NameComparison.UNPROVEN),
+        (MANY, [], ["any"], NameComparison.UNPROVEN),
+        ("abc", "abc", "abcd", NameComparison.UNPROVEN),
+        ("", "", "a", NameComparison.UNPROVEN),
+        ("abc", "abc", "acb", NameComparison.WRONG),
+        ("abc", "abc", "bc", NameComparison.WRONG),
     ],
 )
 def test_names_after_the_position(recorded, existing, now, expected) -> None:
