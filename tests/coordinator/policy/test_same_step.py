@@ -27,7 +27,8 @@ policies:
 def run_once(world: World, policy: str) -> None:
     world.file.write_text(policy)
     looks = world.looks
-    world.run(lambda _: world.until(lambda: world.looks > looks))
+    # A look is counted when its poll begins. Only the next look shows that this poll has ended.
+    world.run(lambda _: world.until(lambda: world.looks > looks + 1))
 
 
 def test_a_start_follows_the_file_that_a_runner_has_read_last(tmp_path: Path) -> None:
