@@ -5,6 +5,7 @@
 #include <cstdio>
 
 #include "addresses.h"
+#include "sockets.h"
 #include "threads.h"
 #include "verbs_calls.h"
 
@@ -217,6 +218,7 @@ Result connect(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& d
 std::string create(const Process& self, const Armed& armed, std::map<CommRank*, Handle>& made) {
   const int64_t limit_ms = self.up_ms;
   const auto slots = std::make_shared<std::vector<Slot>>(armed.ranks.size());
+  const sockets::InitAttempt attempt;
   Done done;
   std::string step = "ncclCommInitRank";
   Result result = init(armed, slots, limit_ms, done);
@@ -229,11 +231,13 @@ std::string create(const Process& self, const Armed& armed, std::map<CommRank*, 
   if (!result) return "";
   // NCCL publishes a handle before it waits for peers. An abort ends that wait, which would spin for ever,
   // and frees nothing at that stage (commReclaim in its init.cc).
-  const auto abandon = [=] {
+  const auto abandon = [slots, done, number = attempt.number] {
     for (const Slot& slot : *slots) {
       while (!slot.get() && !*done) usleep(100'000);
       if (slot.get()) REAL(ncclCommAbort)(slot.get());
     }
+    while (!*done) usleep(100'000);
+    sockets::close_listeners(number);
   };
   await(in_background(abandon), std::min(limit_ms, kLongestGraceMs));
   if (result != kTimeout) return failure(step, result);

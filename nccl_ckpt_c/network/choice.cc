@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "../real.h"
+#include "../sockets.h"
 #include "../verbs_calls.h"
 #include "host.h"
 #include "named_config.h"
@@ -199,7 +200,9 @@ std::string why_no_rdma() { return first_cause ? *first_cause.load() : ""; }
 namespace cwsnap {
 
 CW_EXPORT Result ncclGetUniqueId(UniqueId* id) {
+  sockets::making_jobs_id = true;
   const Result result = REAL(ncclGetUniqueId)(id);
+  sockets::making_jobs_id = false;
   // NCCL has read its configuration files by now. With NCCL_COMM_ID each rank makes the id, and all must be equal.
   if (result || !id || inside_nccl || getenv("NCCL_COMM_ID") || !network::left_to_us()) return result;
   vote::mark(*id, network::has_devices() ? vote::Mark::counts_ballots : vote::Mark::without_rdma);
