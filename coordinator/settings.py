@@ -249,6 +249,8 @@ class Settings:
     """
     strict_start: bool = False
     """Refuse a start or restore that has preflight findings, instead of printing warnings."""
+    require_death_proof: bool = False
+    """Serve every container as if its cw-standby had `--require-proof`."""
     ignore_cpu_flags: tuple[str, ...] = ()
     """Flags of /proc/cpuinfo that this node may lack although a job's earlier node had them."""
     keep_operations: int = 1000
@@ -365,6 +367,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "trust": _parse_switch,
     "trusted_owners": _parse_owners,
     "strict_start": _parse_switch,
+    "require_death_proof": _parse_switch,
     "ignore_cpu_flags": _parse_cpu_flags,
     "keep_operations": partial(_parse_number, _MAX_COUNT),
     "keep_operations_for": parse_duration,

@@ -25,6 +25,10 @@ static const char help[] =
 	"                     back in this container. Give it to all of the job's containers.\n"
 	"  --same-step        With --stay: journal the steps of a data-parallel torch job, so that it\n"
 	"                     loses none of them then.\n"
+	"  --require-proof    Wait until a silent node that may run the job is marked as off or fenced.\n"
+	"                     Without it, such a node counts as dead after 15s.\n"
+	"  --lease TIME       As --require-proof, but the end of the job's lease is proof too. A container\n"
+	"                     that can't renew the lease for this long is killed. Not in pods.\n"
 	"  --label KEY=VALUE  A label for policies; may be repeated.\n"
 	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
@@ -58,6 +62,8 @@ static const struct option known[] = {
 	{ "files", required_argument, NULL, FOR_AGENT },
 	{ "gpu", no_argument, NULL, FOR_AGENT },
 	{ "same-step", no_argument, NULL, FOR_AGENT },
+	{ "require-proof", no_argument, NULL, FOR_AGENT },
+	{ "lease", required_argument, NULL, FOR_AGENT },
 	{ "on-signal", required_argument, NULL, ON_SIGNAL },
 	{ "wait", required_argument, NULL, WAIT },
 	{ "socket", required_argument, NULL, SOCKET },

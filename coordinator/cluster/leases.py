@@ -94,6 +94,17 @@ class LeaseStatus:
     """
     nodes: dict[int, str] = field(default_factory=dict)
     """By tree number: the node from which the witnesses last got a request to renew the tree's lease."""
+    left_on: dict[str, float] = field(default_factory=dict)
+    """By node that has had a lease guard: the seconds until the last of its guards runs out."""
+
+    def has_run_out_on(self, node: str, cluster: Cluster) -> bool:
+        """Return whether the lease shows that a node runs no tree of the job. Only :func:`fence` makes that
+        final.
+        """
+        covers_all_trees = bool(self.left)
+        # A guard that gives an unknown name may be on any node.
+        live = [name for name, left in self.left_on.items() if left]
+        return covers_all_trees and all(name != node and name in cluster.nodes for name in live)
 
 
 def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
@@ -160,7 +171,7 @@ def add_lease(
             job = jobs.update(job, witnesses=chosen)
         with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
             lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
-            _start_guards(quorum, lease, job, new=False)
+            start_guards(quorum, lease, job, new=False)
         findings = [one for one in job.start_findings if one.get("code") != NO_LEASE]
         jobs.update(job, lease=lease.term, start_findings=findings)
 
@@ -197,7 +208,7 @@ def leased_start(
     with quorum_of(job.id, awake) as quorum:
         lease = acquire(quorum, job, term)
         yield
-        _start_guards(quorum, lease, job, new=True)
+        start_guards(quorum, lease, job, new=True)
 
 
 def acquire(
@@ -269,14 +280,18 @@ def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
         raise LeaseHeldError(job=lease.job)
 
 
-def _start_guards(quorum: Quorum, lease: Lease, job: ClusterJob, *, new: bool) -> None:
+def start_guards(
+    quorum: Quorum, lease: Lease, job: ClusterJob, *, new: bool, for_standby: bool = False
+) -> None:
+    """Give each running tree of a job its lease guard, and then mark the lease as complete. May be repeated.
+
+    :param new, for_standby: see `GuardQuestion`.
+    """
     _admit(quorum, lease)  # an earlier command may have died when only one witness knew it
 
     with quorum.cluster.connect(job.nodes) as clients:
-        questions = {
-            tree: (clients[node], GuardQuestion(lease=lease_json(lease), new=new, tree=tree))
-            for tree, node in enumerate(job.nodes)
-        }
+        question = GuardQuestion(lease=lease_json(lease), new=new, tree=0, for_standby=for_standby)
+        questions = {tree: (clients[node], question | {"tree": tree}) for tree, node in enumerate(job.nodes)}
         answers_of(ask_each(topics.GUARD, questions, CALL_TIMEOUT + FIRST_GRANT_TIMEOUT))
     _admit(quorum, replace(lease, complete=True))
     quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
@@ -314,7 +329,8 @@ def _ended_guards(
     vacant = {
         node
         for node, facts in answers.items()
-        if not (isinstance(facts, CwError) or facts.running_trees or set(facts.restores) - {restore})
+        if not isinstance(facts, CwError)
+        and not (facts.running_trees or quorum.job in facts.running_jobs or set(facts.restores) - {restore})
     }
     gone |= {guard for guard, held in holders.items() if held.node in vacant}
     if others := live.keys() - gone:
@@ -366,11 +382,13 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
     age = max(one.ages.get(lease.serial, 0) for one in replies.values())
     trees = range(lease.trees if lease.complete else 0)
     silent_for, left, nodes = dict.fromkeys(trees, age), dict.fromkeys(trees, remaining(lease.term, age)), {}
+    left_on: dict[str, float] = {}
     for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
+        left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
         if holder.tree in trees:
             left[holder.tree] = max(left[holder.tree], remaining(holder.term, silence))
             if holder.serial == lease.serial:
                 silent_for[holder.tree], nodes[holder.tree] = silence, holder.node
     unheard = [node for node in lease.witnesses if node not in replies]
     term = timedelta(seconds=lease.term)
-    return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes)
+    return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes, left_on)

@@ -5,6 +5,8 @@ It sends the tree no signal. It traces cw-init with PTRACE_O_EXITKILL, so the ke
 guard dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't
 aim at cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
 
+In a container it traces the container's pid 1, which may outlive the tree. It detaches when the tree ends.
+
 This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
 because an upgrade may replace the files while the guard runs.
 """
@@ -30,6 +32,7 @@ from cw_snapshot.coordinator.protocol.lease_renewals import Renewal, now
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 
 _PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_O_EXITKILL = 7, 0x4206, 1 << 20
+_PTRACE_DETACH, _PTRACE_INTERRUPT = 17, 0x4207
 _PR_SET_NAME, _TIMER_ABSTIME, _SIGEV_SIGNAL = 15, 1, 0
 _ROUNDS_A_TERM, _LONGEST_ROUND, _FIRST_ROUNDS = 10, 1.0, 0.1
 _RESOLVE_SECONDS = 10
@@ -122,6 +125,17 @@ def _has_ended(init: int) -> bool:
     return bool(pid)
 
 
+def _detach(init: int) -> None:
+    """Stop tracing a container's pid 1, so that it outlives this process. Only a stopped tracee can be
+    detached.
+    """
+    with suppress(OSError):  # it has ended too
+        _call("ptrace", _PTRACE_INTERRUPT, init, 0, 0)
+        status = os.waitpid(init, 0)[1]
+        stopped_by_signal = os.WIFSTOPPED(status) and not status >> 16  # the upper bits name a ptrace event
+        _call("ptrace", _PTRACE_DETACH, init, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
+
+
 def _reply(text: str) -> None:
     """Write the lease guard's only message to the process that started it, which may have died, and then
     close stdout and stderr.
@@ -157,6 +171,9 @@ def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
     shared[:] = _DEADLINE.pack(deadline)
     _reply("ready")
     while not _has_ended(init):
+        if _readable([pidfd]):
+            shared[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
+            return _detach(init)
         deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd)
         kill_timer.set(deadline)
         shared[:] = _DEADLINE.pack(deadline)

@@ -14,12 +14,14 @@ from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, write_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.runtimes import lookup
 
 FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new lease guard waits for a majority of witnesses to grant its lease."""
@@ -38,9 +40,9 @@ class NotGuardedError(CwError):
 
 
 class ContainerLeaseError(CwError):
-    """Job {job} runs in containers, which can't have a lease.
+    """Job {job} runs in containers, which can't get a lease in this way.
 
-    Fix: do without one; the containers' orchestrator decides when they are dead.
+    Fix: give `--lease` to each container's cw-standby. Pods have none: Kubernetes says when they are dead.
     """
 
     code = "container-lease"
@@ -51,14 +53,17 @@ class LeaseGuardProcess:
     """Starts a lease guard, the process that ends a tree when its lease runs out. The tree comes to no harm
     if the start fails.
 
-    :param init: the pid of the tree's cw-init.
+    :param init: the pid of the tree's cw-init, or of its root if it has none.
+    :raises NotGuardedError: the tree has no pid namespace by which it could be ended.
     """
 
     def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
         self._job, self._tree = lease["job"], tree
-        request = {"lease": lease, "node": node, "tree": tree, "init": init}
+        if (traced := namespace_init(init)) is None:
+            raise NotGuardedError(tree=tree, job=self._job, why="it has no pid namespace of its own")
+        request = {"lease": lease, "node": node, "tree": tree, "init": traced}
         # Not in the job's record: snapshots and `ps` would show the key.
-        kept = {"lease": lease, "init": [init, procfs.read_stat(init).starttime]}
+        kept = {"lease": lease, "init": [init, procfs.read_stat(init).starttime], "traced": traced}
         write_json(store.folder(self._job) / _FILE, kept, durable=False)
         with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as given:
             fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
@@ -91,6 +96,26 @@ class LeaseGuardProcess:
             raise NotGuardedError(tree=self._tree, job=self._job, why=said[-1])
 
 
+def namespace_init(pid: int) -> int | None:
+    """Return pid 1 of a process's pid namespace, whose death ends that process too. That is a tree's cw-init,
+    or the first process of its container. None if the process has no such namespace.
+    """
+    if procfs.namespace(pid, "pid") == procfs.own_pid_namespace():
+        return None
+    if procfs.ns_pid(pid) == 1:
+        return pid
+    if (container := lookup.of_pid(pid)) is None:
+        return None
+    same_namespace = procfs.namespace(container.init, "pid") == procfs.namespace(pid, "pid")
+    return container.init if same_namespace and procfs.ns_pid(container.init) == 1 else None
+
+
+def _watched_pid(record: JobRecord) -> int:
+    """Return the process with which a tree ends. A tree that a standby has started has no cw-init."""
+    has_init = record.standby != process_key(record.init, record.init_starttime)
+    return record.init if has_init else record.root_pid
+
+
 def _open_log(log: Path) -> int:
     with suppress(OSError, CwError), trusted_paths.open_path(log) as held:
         return os.open(held.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
@@ -99,10 +124,21 @@ def _open_log(log: Path) -> int:
 
 def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
     """Return the lease under which a running tree is guarded, or None."""
-    if procfs.status(record.init)["TracerPid"] == "0":
+    if not (kept := read_json(store.folder(record.id) / _FILE)):
         return None
-    kept = read_json(store.folder(record.id) / _FILE)
-    return kept["lease"] if kept and kept["init"] == [record.init, record.init_starttime] else None
+    watched = _watched_pid(record)
+    if kept["init"] != [watched, procfs.read_stat(watched).starttime]:
+        return None
+    is_traced = procfs.status(kept.get("traced", watched))["TracerPid"] != "0"
+    return kept["lease"] if is_traced else None
+
+
+def _store_of(settings: Settings, job: str, tree: int) -> JobStore:
+    """Return the folder of a tree's record. A job of one container has it among the single-node jobs."""
+    single = JobStore(settings.state_dir)
+    if tree == 0 and single.knows(job) and (view := single.find(job)).runs and view.record.standby:
+        return single
+    return tree_store(settings.state_dir, tree)
 
 
 def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
@@ -110,11 +146,12 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
     has one.
     """
     lease, tree = question["lease"], question["tree"]
-    job, store = lease["job"], tree_store(settings.state_dir, tree)
+    job = lease["job"]
+    store = _store_of(settings, job, tree)
     with job_lock(store.lock_path(job), job):  # a migration under way would leave the guard behind
         try:
             record = store.running(job)
-            if record.standby:
+            if record.standby and not question.get("for_standby"):
                 raise ContainerLeaseError(job=job)
             if (store.folder(job) / PREPARED_FILE).exists():
                 raise BusyError(job=job, evidence=["its tree here waits for the outcome of a migration"])
@@ -123,7 +160,7 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                     old_addresses.exempt_port(
                         port, "udp"
                     )  # tables of older versions don't know the guard's mark
-                LeaseGuardProcess(lease, node, store, tree, record.init, Path(record.log)).confirm()
+                LeaseGuardProcess(lease, node, store, tree, _watched_pid(record), Path(record.log)).confirm()
             elif held["serial"] != lease["serial"]:
                 raise NotGuardedError(tree=tree, job=job, why="it is guarded under another lease")
         except (CwError, ProcessLookupError):

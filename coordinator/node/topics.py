@@ -58,6 +58,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         if topic == topics.ROLL_BACK:
             return topics.ROLL_BACK.answered_by(rollback_trees.mark)
         return topics.CONTAINERS.answered_by(rollback_trees.describe)
+    if topic == topics.END_OLDER_COPIES:
+        from cw_snapshot.coordinator.node.jobs import older_copies
+
+        return topics.END_OLDER_COPIES.answered_by(older_copies.end)
     if topic == topics.GUARD:
         from cw_snapshot.coordinator.node import lease_guard_start
 

@@ -102,7 +102,8 @@ def provisional_record(
 
 def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None) -> timedelta:
     """Return how long the restored job's lease lasts without a renewal; zero for no lease."""
-    if request.into and request.lease:
+    behind_standbys = all(target.placeholder.tether >= 0 for target in request.into)
+    if request.lease and not behind_standbys:
         raise ContainerLeaseError(job=commit.job)
     if request.into or request.lease is not None:
         return request.lease or timedelta()

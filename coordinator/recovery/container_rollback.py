@@ -15,6 +15,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import same_step, topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollbackQuestion
@@ -93,6 +94,7 @@ class ContainerRollback:
 
     :param trees: the job's --nnodes.
     :param declared: what the user of `recover` says.
+    :param lease: the job's lease, if its end counts as proof of death. The restore must fence it first.
     """
 
     job: str
@@ -102,6 +104,7 @@ class ContainerRollback:
     jobs: ClusterJobStore
     cluster: Cluster
     declared: RollbackOrder | None = None
+    lease: LeaseStatus | None = None
 
     def survey(self, without: Sequence[str] = ()) -> ContainerSurvey:
         """Ask all nodes but those that are known to be off, and those in `without`."""
@@ -164,6 +167,8 @@ class ContainerRollback:
     def _require_proof(self, found: ContainerSurvey, suspects: Sequence[str]) -> None:
         marks = Membership.of(self.settings).marks
         doubted = [node for node in suspects if not marks.is_off(node)]
+        if self.lease:
+            doubted = [node for node in doubted if not self.lease.has_run_out_on(node, self.cluster)]
         doubts = doubts_of_kubernetes(self.settings, self.owner, doubted, found.awake)
         if doubted := [node for node in doubted if doubts.get(node) != ""]:
             evidence = [found.errors[node].message for node in doubted if node in found.errors]

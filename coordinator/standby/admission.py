@@ -86,6 +86,10 @@ def admit(caller: StandbyClient) -> None:
     containers = max(caller.request.trees, caller.request.tree + 1)
     if containers > 1 and not (caller.node and caller.settings.cluster):
         raise StandaloneAgentError(trees=containers)
+    if caller.request.lease is not None:
+        from cw_snapshot.coordinator.standby import container_lease  # gRPC is slow to import
+
+        container_lease.check(caller, caller.request.lease)
     if found := hard_refusals(caller.peer.pid):
         raise ContainerUnprotectableError(evidence=list(map(str, found)))
     start_findings.to_record(

@@ -82,6 +82,11 @@ class StandbyClient:
                 self.stayed, self.tree, self.store = view, tree, store
                 self.request = replace(request, tree=tree)
 
+    @property
+    def requires_proof(self) -> bool:
+        """Whether this container never takes a node's silence for its death."""
+        return self.request.require_proof or self.settings.require_death_proof
+
     def report_restore(self, snapshot: str) -> None:
         """If the container is in a pod, post an Event that says that its tree was restored."""
         if self.container.pod:

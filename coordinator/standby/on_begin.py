@@ -16,8 +16,9 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
@@ -45,6 +46,7 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentErr
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import libraries_for
+from cw_snapshot.coordinator.standby.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -55,7 +57,11 @@ from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+
 _MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
+_LEASE_WAITS = {"no-majority", "no-lease", "lease-held"}
 _ROLLBACK_WAITS = {"death-unproven", "no-replacement-container", "containers-cannot-stay"}
 
 
@@ -189,6 +195,8 @@ class _Attempts:
         self._silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
         self._down_since: float | None = None
         """Since when no node has run the job, on the monotonic clock."""
+        self._unproven: list[str] = []
+        """The nodes that the last attempt has counted as dead only because they are silent."""
 
     def succeeds(self, last: Callable[[], bool]) -> bool:
         """Try once, and return whether the job runs in this standby's container now.
@@ -199,14 +207,15 @@ class _Attempts:
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
-                _resume_or_start(
-                    caller, standbys, spares, silent, used=self._rolls_back or bool(caller.stayed)
-                )
+                used, owner = self._rolls_back or bool(caller.stayed), caller.container.owner
+                with assuming_dead(caller.settings.state_dir, caller.job, owner, self._unproven):
+                    _resume_or_start(caller, standbys, spares, silent, used=used)
                 return True
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._down_since = None
-            if not (error.code in RETRY_LATER | _ROLLBACK_WAITS or isinstance(error, _MAY_PASS)) or last():
+            waits = error.code in RETRY_LATER | _ROLLBACK_WAITS | _LEASE_WAITS or isinstance(error, _MAY_PASS)
+            if not waits or last():
                 with suppress(CwError):
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
@@ -221,35 +230,63 @@ class _Attempts:
         unreachable nodes that count as dead. For pods, record the standbys' nodes as the job's hosts.
         """
         caller = self._caller
-        waiting, silent = caller.standbys.waiting(caller.job), list[str]()
+        waiting = caller.standbys.waiting(caller.job)
         caller.records.refuse_if_running(caller.job)
         in_pod = caller.container.namespace and caller.node
         hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
         self._down_since = self._down_since or time.monotonic()
+        self._unproven = []
+        if caller.settings.cluster is None:
+            standbys, spares = self._choose(first, waiting, [])
+            return standbys, spares, []
+        from cw_snapshot.coordinator.standby import container_lease, peers  # gRPC is slow to import
+
+        lease = container_lease.read(caller)
         if caller.request.stay:
             from cw_snapshot.coordinator.standby.stay import gather_for_rollback  # gRPC is slow to import
 
-            if rollback := gather_for_rollback(caller):
-                if hosts:
-                    hosts.replace([one.node for one in rollback[0]], f"{caller.node}/{caller.key}")
+            if rollback := gather_for_rollback(caller, lease):
+                standbys, silent = rollback
+                self._end_earlier_claims(standbys, silent, hosts, lease)
                 self._rolls_back = True
-                return rollback[0], [], rollback[1]
-        if caller.settings.cluster is not None:
-            from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
-
-            others, silent = peers.find_remote_standbys(caller, self._silence, hosts)
-            waiting += others
-        lost = self._lost(silent)
-        if caller.request.spare and 0 not in lost:
-            why = ["rank 0 has no containers"]
-            raise ContainersIncompleteError(job=caller.job, trees=first.trees, evidence=why)
-        standbys = gather(first, waiting, lost)
+                return standbys, [], silent
+        others, silent = peers.find_remote_standbys(caller, self._silence, hosts, lease)
+        standbys, spares = self._choose(first, [*waiting, *others], silent)
         if _uses_spare(caller, standbys) and not hosts:
-            peers.require_off(caller, silent)
+            peers.require_off(caller, silent, lease)
+        self._end_earlier_claims(standbys, silent, hosts, lease)
+        if not (hosts or caller.requires_proof):
+            self._unproven = peers.without_proof(caller, silent)
+            _log_reliance_on_silence(caller, self._unproven)
+        return standbys, spares, silent
+
+    def _choose(
+        self, first: Standby, waiting: Sequence[Standby], silent: Sequence[str]
+    ) -> tuple[list[Standby], list[Standby]]:
+        """Return the standby of each of the job's trees, and the other spares."""
+        lost = self._lost(silent)
+        if self._caller.request.spare and 0 not in lost:
+            why = ["rank 0 has no containers"]
+            raise ContainersIncompleteError(job=self._caller.job, trees=first.trees, evidence=why)
+        standbys = gather(first, waiting, lost)
+        ours = (one for one in waiting if one.spare and one.target.owner == first.target.owner)
+        return standbys, [one for one in ours if one not in standbys]
+
+    def _end_earlier_claims(
+        self,
+        standbys: Sequence[Standby],
+        silent: Sequence[str],
+        hosts: PodHosts | None,
+        lease: LeaseStatus | None,
+    ) -> None:
+        """Take the job from its earlier containers: write its pods' new nodes, and fence its lease."""
+        from cw_snapshot.coordinator.standby import container_lease
+
+        caller = self._caller
         if hosts:
             hosts.replace([one.node for one in standbys], f"{caller.node}/{caller.key}")
-        ours = (one for one in waiting if one.spare and one.target.owner == first.target.owner)
-        return standbys, [one for one in ours if one not in standbys], silent
+        if lease:
+            container_lease.wait_for_end(caller, lease, silent)
 
     def _lost(self, dead: Collection[str]) -> Collection[int]:
         """Return the trees that a spare may take: those of dead nodes, and after a while any, since a
@@ -260,6 +297,36 @@ class _Attempts:
             return range(caller.request.trees)
         known = caller.records.cluster.find(caller.job) if dead else None
         return {tree for tree, node in enumerate(known.nodes if known else ()) if node in dead}
+
+
+def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> None:
+    """Tell a container without proof of death what it risks. It is a note and no finding, so that
+    `strict_start` still accepts the command lines of earlier releases.
+    """
+    if unproven:
+        caller.log(
+            f"warning: {', '.join(unproven)} counts as dead because it is silent. If it is only cut off and "
+            f"runs {caller.job}, two copies run until it answers again; the older one is then ended"
+        )
+    caller.log(
+        "note: this container takes a node's silence for its death, so a job that is only cut off can run "
+        "twice; --require-proof or --lease prevents that"
+    )
+
+
+def _leased_start(
+    caller: StandbyClient, job: ClusterJob, silent: Sequence[str]
+) -> AbstractContextManager[None]:
+    if caller.settings.cluster is None:
+        return nullcontext()
+    from cw_snapshot.coordinator.standby import container_lease  # gRPC is slow to import
+
+    return container_lease.leased_start(caller, job, silent)
+
+
+def _single_container(caller: StandbyClient) -> ClusterJob:
+    """Describe a job of one container for its lease. Such a job has no record in the cluster's store."""
+    return ClusterJob(caller.job, 0, [caller.node], caller.request.command, now_text())
 
 
 def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
@@ -317,7 +384,12 @@ def _resume_or_start(
         request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
         site = executor_on(None if caller.alone else nodes, caller.records, settings)
         replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
-        report = restore(replace(request, least_incarnation=least), site, repository, NoProgress())
+        request = replace(request, least_incarnation=least)
+        if caller.alone:
+            with _leased_start(caller, _single_container(caller), silent):
+                report = restore(request, site, repository, NoProgress())
+        else:
+            report = restore(replace(request, lease=caller.request.lease), site, repository, NoProgress())
         if replay:
             caller.afterwards = replay.lead
         for line in report.notes:
@@ -338,25 +410,25 @@ def _resume_or_start(
     elif done.failed:
         raise ContainerTaintedError(job=job)
     elif caller.alone:
-        _start(caller, done.why, 0, early=True, hook=False)
+        with _leased_start(caller, _single_container(caller), silent):
+            _start(caller, done.why, 0, early=True, hook=False)
     else:
         incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
         hook = _gets_hook(caller, standbys)
-        with caller.records.cluster.lock(job):
-            caller.records.cluster.save(
-                ClusterJob(
-                    job,
-                    incarnation,
-                    nodes,
-                    caller.request.command,
-                    now_text(),
-                    labels=with_same_step(own.labels, on=hook),
-                    ends=own.ends,
-                    owner=own.owner,
-                    start_findings=kept,
-                )
-            )
+        record = ClusterJob(
+            job,
+            incarnation,
+            nodes,
+            caller.request.command,
+            now_text(),
+            labels=with_same_step(own.labels, on=hook),
+            ends=own.ends,
+            owner=own.owner,
+            start_findings=kept,
+        )
+        with caller.records.cluster.lock(job), _leased_start(caller, record, silent):
+            caller.records.cluster.save(record)
             early = all(one.connects_early for one in standbys)
             _send_decision(
                 caller, standbys, why=done.why, incarnation=incarnation, connects_early=early, same_step=hook

@@ -11,7 +11,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed
-from cw_snapshot.coordinator.records.jobs.standbys import SAVED
+from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.state import write_json
 from cw_snapshot.errors import CwError, ExitCode
@@ -38,6 +38,9 @@ def handle_ended(caller: StandbyClient) -> None:
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
+    elif successor := replaced_by(view.record):
+        caller.log(f"{caller.job} was ended here: while this node was silent, it went on on {successor}")
+        send(caller.connection, "none")
     elif caller.request.stay and wait_status and _stays(caller, view.record):
         send(caller.connection, "again")
         return

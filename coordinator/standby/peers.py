@@ -13,8 +13,10 @@ from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
     describe_nodes,
     describe_nodes_patiently,
+    nodes_that_may_run,
     vacant_nodes,
 )
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
@@ -40,10 +42,14 @@ def _responding(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wi
 
 
 def find_remote_standbys(
-    caller: StandbyClient, silence: SilentNodes, pod_hosts: PodHosts | None = None
+    caller: StandbyClient,
+    silence: SilentNodes,
+    pod_hosts: PodHosts | None = None,
+    lease: LeaseStatus | None = None,
 ) -> tuple[list[Standby], list[str]]:
     """Return the job's waiting standbys on other nodes, and the unreachable nodes that count as dead.
 
+    :param lease: the job's lease, if its end counts as proof of death.
     :raises ClusterJobRunsError: the job still runs on some node.
     :raises NodesMayRunJobError, PodNodeSilentError: it may still run on an unreachable node.
     """
@@ -54,9 +60,13 @@ def find_remote_standbys(
     if running:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
     if pod_hosts:  # also those whose agent has left the cluster file
-        pod_hosts.require_dead(_not_off(caller, [n for n in pod_hosts.nodes if n not in awake]), caller.node)
+        absent = [node for node in pod_hosts.nodes if node not in awake]
+        pod_hosts.require_dead(without_proof(caller, absent), caller.node)
     silent = [node for node in cluster.nodes if node not in awake]
-    signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in _not_off(caller, silent)}))
+    unproven = without_proof(caller, silent, lease)
+    if unproven and not pod_hosts and caller.requires_proof:
+        _require_proof(caller, unproven, lease)
+    signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in unproven}))
     for node in pod_hosts.nodes if pod_hosts else ():
         if signs.get(node) is ProbeResult.NONE:  # Kubernetes has just said that it is dead
             del signs[node]
@@ -69,6 +79,24 @@ def find_remote_standbys(
     return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
 
 
+def _require_proof(caller: StandbyClient, unproven: Sequence[str], lease: LeaseStatus | None) -> None:
+    """Check that none of these silent nodes may run the job.
+
+    Only a record in a shared store rules a node out. A snapshot does not: the job may have moved since.
+
+    :raises NodesMayRunJobError: one may.
+    """
+    jobs = caller.records.cluster
+    if jobs.shared and not caller.alone:
+        hosts = nodes_that_may_run(jobs, jobs.find(caller.job))
+        unproven = unproven if jobs.outage(caller.job) else [node for node in unproven if node in hosts]
+    why = "it is silent, and this container goes on only once it is marked as fenced"
+    if lease and lease.left:
+        why += ", or the job's lease has run out there"
+    if unproven:
+        raise NodesMayRunJobError(job=caller.job, evidence=[f"{node}: {why}" for node in unproven])
+
+
 def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequence[str]) -> list[str]:
     """Note and return the nodes that ran the job when they last answered this standby. A container that has
     waited beside the job, as for a migration, does not show that a scheduler has given them up.
@@ -79,23 +107,24 @@ def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequen
     return seen
 
 
-def require_off(caller: StandbyClient, silent: Sequence[str]) -> None:
+def require_off(caller: StandbyClient, silent: Sequence[str], lease: LeaseStatus | None) -> None:
     """Check, before a spare gets a tree, that the job's silent nodes are known to be off. A spare has waited
     all along: unlike a new container, it does not show that a scheduler has given those nodes up.
 
     :raises NodesMayRunJobError: one is not.
     """
     hosts = _hosts(caller) | set(caller.standbys.hosts(caller.key)) if silent else set()
-    if doubted := _not_off(caller, [node for node in silent if node in hosts]):
+    if doubted := without_proof(caller, [node for node in silent if node in hosts], lease):
         why = [f"{node}: a spare takes its place only once it is marked as fenced" for node in doubted]
         raise NodesMayRunJobError(job=caller.job, evidence=why)
 
 
-def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:
+def without_proof(caller: StandbyClient, nodes: Sequence[str], lease: LeaseStatus | None = None) -> list[str]:
+    """Return those of these silent nodes that neither a mark nor the end of the job's lease proves dead."""
     if not nodes:
         return []
-    marks = Membership.of(caller.settings).marks
-    return [node for node in nodes if not marks.is_off(node)]
+    marks, cluster = Membership.of(caller.settings).marks, _cluster(caller)
+    return [n for n in nodes if not (marks.is_off(n) or (lease and lease.has_run_out_on(n, cluster)))]
 
 
 def _hosts(caller: StandbyClient) -> set[str]:

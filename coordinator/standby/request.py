@@ -51,6 +51,9 @@ class StandbyRequest:
     command: list[str]
     stay: bool = False
     same_step: bool = False
+    require_proof: bool = False
+    """Whether a silent node must be proven dead before the job goes on here. `lease` implies it."""
+    lease: timedelta | None = None
 
     @property
     def spare(self) -> bool:
@@ -93,6 +96,8 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         gpu="gpu" in given,
         stay="stay" in given and trees > 1,
         same_step=same_step,
+        require_proof="require-proof" in given or "lease" in given,
+        lease=_time("--lease", given["lease"]) if "lease" in given else None,
         folder=Path(given.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )

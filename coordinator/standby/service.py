@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import SocketLimits
 from cw_snapshot.coordinator.shares.slots import SlotLimit
 from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
+from cw_snapshot.coordinator.standby.silence_watch import start_watch
 from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
@@ -45,6 +46,7 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     repository_url(settings)
     if node and settings.cluster:
         adopt_running_pods(settings, node)
+        start_watch(settings, node)
     AgentCache.publish(settings, node)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
     attendant = "cw_snapshot.coordinator.standby.attendant"

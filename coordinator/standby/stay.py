@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -28,6 +29,7 @@ from cw_snapshot.coordinator.records.operations.abort import (
 from cw_snapshot.coordinator.recovery.container_loss import ContainerLoss
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
 from cw_snapshot.coordinator.recovery.same_step import has_hook
+from cw_snapshot.coordinator.standby import container_lease
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
@@ -47,12 +49,13 @@ class NoRollbackError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _rollback(caller: StandbyClient) -> ContainerRollback:
+def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> ContainerRollback:
     """The cluster file is read each time, because nodes come and go while containers wait."""
     settings, request = caller.settings, caller.request
     assert settings.cluster is not None
     cluster, jobs = Cluster.load(settings.cluster), caller.records.cluster
-    return ContainerRollback(caller.job, caller.container.owner, request.trees, settings, jobs, cluster)
+    owner = caller.container.owner
+    return ContainerRollback(caller.job, owner, request.trees, settings, jobs, cluster, lease=lease)
 
 
 def _why(loss: ContainerLoss) -> str:
@@ -106,7 +109,7 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         logged, nodes = "", 0
         for looks in itertools.count():
             try:
-                rollback = _rollback(caller)
+                rollback = _rollback(caller, container_lease.read(caller))
                 nodes = len(rollback.cluster.nodes)
                 _look(caller, rollback)
                 logged = ""
@@ -174,14 +177,16 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
         abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
 
 
-def gather_for_rollback(caller: StandbyClient) -> tuple[list[Standby], list[str]] | None:
+def gather_for_rollback(
+    caller: StandbyClient, lease: LeaseStatus | None
+) -> tuple[list[Standby], list[str]] | None:
     """If a rollback is under way, return the standby of each tree, and the silent nodes; otherwise None.
 
     A new container does not prove a silent node dead here: it may be a migration's destination.
 
     :raises CwError: the standbys are not all there, a node is not proven dead, or another standby decides.
     """
-    rollback = _rollback(caller)
+    rollback = _rollback(caller, lease)
     found = rollback.survey()
     if (loss := found.loss) is None or not any(one.standby for one in loss.survivors.values()):
         return None

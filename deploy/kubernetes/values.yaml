@@ -8,6 +8,8 @@ settings: {}
 policy: ""
 # The labels of the training nodes.
 nodeSelector: {}
+# No pod takes a node's silence for its death, as if each had `cw-standby --require-proof`.
+requireDeathProof: false
 
 # The kustomize components of these names.
 # The driver's libraries, all GPUs, and `gpu: true` in the default policy. Your own policy needs that line too.

@@ -184,7 +184,7 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         given = ", if all its containers have --stay" if job.in_container else ""
         yield f"would be recovered after {causes}{given}; {left} of {recover.tries} tries left"
         if job.in_container:
-            yield "containers have no lease: only node states can prove a death"
+            yield "no policy gives containers a lease: node states or `cw-standby --lease` prove a death"
         elif recover.lease:
             yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has one"
         else:

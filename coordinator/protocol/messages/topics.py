@@ -176,6 +176,26 @@ class RemoveAnswer(TypedDict):
     removed: bool
 
 
+class OlderCopy(JobQuestion):
+    """A job that has gone on in other containers while a node was silent."""
+
+    owner: str
+    before: str
+    """When the job went on, in UTC and ISO 8601. Trees that were started earlier are of an older copy."""
+
+
+class OlderCopiesQuestion(TypedDict):
+    jobs: list[OlderCopy]
+    successor: str
+    """The node on which the jobs have gone on."""
+
+
+class OlderCopiesAnswer(TypedDict):
+    ended: list[str]
+    """The jobs whose older copy has still run on this node. It was ended now, or at an earlier question."""
+
+
+END_OLDER_COPIES: Topic[OlderCopiesQuestion, OlderCopiesAnswer] = Topic("end-older-copies")
 SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
 RANKS: Topic[RanksQuestion, RanksAnswer] = Topic("ranks")
 LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
@@ -195,6 +215,8 @@ class GuardQuestion(TypedDict):
     ended already.
     """
     tree: int
+    for_standby: NotRequired[bool]
+    """The container itself has asked for the lease. No policy gives it a lease that could kill it."""
 
 
 class LeaseChange(TypedDict, total=False):

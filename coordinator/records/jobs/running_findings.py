@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.findings import Finding, merge_similar
 from cw_snapshot.snapshot.preflight.running import CheckHistory
 
 _FILE = "findings.json"
+_AGENTS_FILE = "agent-findings.json"
 _DAMAGE = (StateDamagedError, AttributeError, KeyError, TypeError, ValueError)
 
 
@@ -36,9 +37,21 @@ def write_history(record: JobRecord, history: CheckHistory) -> None:
     write_json(Path(record.status).with_name(_FILE), document, durable=False)
 
 
+def add(record: JobRecord, finding: Finding) -> None:
+    """Keep a finding that the agent has made, and that no check of the tree would repeat."""
+    kept = [*(one for one in _added(record) if one != finding), finding]
+    write_json(Path(record.status).with_name(_AGENTS_FILE), to_json(kept), durable=False)
+
+
+def _added(record: JobRecord) -> list[Finding]:
+    with suppress(*_DAMAGE):
+        return from_record(read_json(Path(record.status).with_name(_AGENTS_FILE)) or ())
+    return []
+
+
 def of_tree(record: JobRecord) -> list[Finding]:
     """Return the findings to show for a running tree of this node."""
-    return list(read_history(record).shown)
+    return [*read_history(record).shown, *_added(record)]
 
 
 def to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:

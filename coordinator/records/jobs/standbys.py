@@ -23,6 +23,7 @@ SAVED = "saved"
 file with the job's exit status.
 """
 _ARRIVED = "arrived"
+_REPLACED = "replaced.json"
 
 
 def process_key(pid: int, starttime: int) -> str:
@@ -45,6 +46,16 @@ def mark_saved(record: JobRecord) -> None:
     if record.standby:
         with suppress(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
+
+
+def mark_replaced(record: JobRecord, successor: str) -> None:
+    """Note that a tree is about to be killed, because its job has gone on on the node `successor`."""
+    write_json(Path(record.status).with_name(_REPLACED), successor, durable=False)
+
+
+def replaced_by(record: JobRecord) -> str:
+    """Return the node that :func:`mark_replaced` has noted for a tree, or ""."""
+    return str(read_json(Path(record.status).with_name(_REPLACED)) or "")
 
 
 def mark_arriving(folder: Path, incarnation: int) -> None:

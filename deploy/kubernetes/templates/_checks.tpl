@@ -3,7 +3,8 @@
   {{- $required := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
   {{- /* `helm upgrade --reuse-values` from an older chart leaves these out. */}}
   {{- $optional := dict
-    "gpu" "bool" "runtimeClassName" "string" "imagePullSecrets" "list" "imagePullPolicy" "string"
+    "requireDeathProof" "bool" "gpu" "bool" "runtimeClassName" "string"
+    "imagePullSecrets" "list" "imagePullPolicy" "string"
     "serviceAccount" "map" "podAnnotations" "map" "podLabels" "map" "tolerations" "list" "affinity" "map"
     "priorityClassName" "string" "updateStrategy" "map" "resources" "map"
     "extraEnv" "list" "extraVolumes" "list" "extraVolumeMounts" "list" }}

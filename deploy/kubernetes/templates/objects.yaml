@@ -29,6 +29,9 @@
 {{- range $literals }}
   {{- $_ := set $settings (splitn "=" 2 .)._0 (splitn "=" 2 .)._1 }}
 {{- end }}
+{{- if .Values.requireDeathProof }}
+  {{- $_ := set $settings "CW_SNAPSHOT_REQUIRE_DEATH_PROOF" "true" }}
+{{- end }}
 {{- include "set-as-text" (dict "to" $settings "values" .Values.settings) }}
 ---
 apiVersion: v1

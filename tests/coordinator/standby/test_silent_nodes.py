@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ import pytest
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
@@ -61,6 +63,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         records = JobRecords(settings.state_dir)
         caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records, key="1-1")
         caller.request, caller.standbys = SimpleNamespace(spare=False), StandbyRegistry(settings.state_dir)
+        caller.requires_proof, caller.alone = False, True
         caller.standbys.bind(os.getpid(), "job")
         handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
         requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, None, requeued=True)
@@ -94,6 +97,14 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         agent.wait()
         short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
         assert peers.find_remote_standbys(caller, SilentNodes(0)) == ([], ["n1"])
+        caller.requires_proof = True
+        with pytest.raises(NodesMayRunJobError, match="n1: it is silent, and this container goes on only"):
+            peers.find_remote_standbys(caller, SilentNodes(0))
+        for left, proves in ((0.0, True), (3.0, False)):
+            lease = LeaseStatus(0, timedelta(seconds=30), {0: left}, {}, [], left_on={"n1": left})
+            with nullcontext() if proves else pytest.raises(NodesMayRunJobError, match="lease has run out"):
+                assert peers.find_remote_standbys(caller, SilentNodes(999), None, lease) == ([], ["n1"])
+        caller.requires_proof = False
         caller.standbys.remember_hosts(caller.key, ["n1"])
         with pytest.raises(NodesMayRunJobError, match="n1: this container has seen the job there"):
             peers.find_remote_standbys(caller, SilentNodes(0))
@@ -103,3 +114,18 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         (marks := settings.state_dir / "node-states").mkdir()
         (marks / "n1.fenced").touch()
         assert peers.find_remote_standbys(caller, SilentNodes(999)) == ([], ["n1"])
+
+
+@pytest.mark.parametrize(
+    ("left", "left_on", "proves"),
+    [
+        ({0: 0.0}, {"n1": 0.0}, True),
+        ({0: 0.0, 1: 9.0}, {"n1": 0.0, "n2": 9.0}, True),
+        ({0: 9.0}, {"n1": 9.0, "n2": 0.0}, False),
+        ({0: 9.0}, {"an unnamed node": 9.0}, False),
+        ({}, {}, False),  # not all trees have got their guards
+    ],
+)
+def test_when_a_lease_proves_a_node_dead(left, left_on, proves):
+    lease = LeaseStatus(0, timedelta(seconds=30), left, {}, [], left_on=left_on)
+    assert lease.has_run_out_on("n1", SimpleNamespace(nodes=["n1", "n2"])) is proves

@@ -21,7 +21,7 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
     caller.request.stay = caller.request.spare = False
-    for name in ("findings_of", "ClusterJob"):
+    for name in ("findings_of", "ClusterJob", "_leased_start"):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)
     monkeypatch.setattr(on_begin, "_resume", lambda *_: MagicMock(snapshot="", failed=False))

@@ -1,0 +1,44 @@
+"""Ends this node's trees of jobs that have gone on elsewhere while the node was silent (P10)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesAnswer, OlderCopiesQuestion, OlderCopy
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.standbys import mark_replaced, replaced_by
+from cw_snapshot.coordinator.records.jobs.termination import stop
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.settings import Settings
+
+
+def end(node: str, settings: Settings, question: OlderCopiesQuestion) -> OlderCopiesAnswer:
+    """Answer the question `end-older-copies`. It may be repeated, and then has the same answer."""
+    stores = [JobStore(settings.state_dir), *tree_stores(settings.state_dir).values()]
+    ended = {
+        copy["job"]
+        for copy in question["jobs"]
+        for store in stores
+        if _end_if_older(node, settings, store, copy, question["successor"])
+    }
+    return {"ended": sorted(ended)}
+
+
+def _end_if_older(node: str, settings: Settings, store: JobStore, copy: OlderCopy, successor: str) -> bool:
+    """Return whether the store's tree is of an older copy that has run beside the newer one."""
+    job = copy["job"]
+    if not store.knows(job):
+        return False
+    view = store.find(job)
+    # Without a shared store, another owner may use the same id on this node.
+    if owner_of(view.record) != copy["owner"] or view.record.started >= copy["before"]:
+        return False
+    if not view.runs:
+        return replaced_by(view.record) == successor  # our first answer may have been lost
+    with audit.action(settings, "stop", job=job, nodes=[node], owner=copy["owner"]):
+        with suppress(OSError):  # a full disk must not keep two copies running
+            mark_replaced(view.record, successor)
+        stop(store, job, timedelta())
+    return True

@@ -1,0 +1,121 @@
+"""`cw-standby --lease`: a lease for a job in containers, whose end proves a silent node dead
+(docs/internals/leases.md).
+
+Invariant: the witnesses' newest lease is never taken for that of a copy which runs without it. So a start
+either replaces that lease, or tells the witnesses to disregard it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.lease_quorum import Quorum, quorum_of
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.node.lease_guard_start import namespace_init
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.lease_rules import Lease
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+_GUARD_PATIENCE = timedelta(seconds=30)
+"""How long the other containers may take to start their trees, which only then can get lease guards."""
+
+
+def _cluster(caller: StandbyClient) -> Cluster:
+    assert caller.settings.cluster is not None
+    return Cluster.load(caller.settings.cluster)
+
+
+def _with_jobs_witnesses(caller: StandbyClient) -> Cluster:
+    return with_witnesses_of(caller.records.cluster.find(caller.job), _cluster(caller))
+
+
+def check(caller: StandbyClient, term: timedelta) -> None:
+    """Refuse `--lease` for a container that can't have one.
+
+    :raises UsageError, TooFewWitnessesError:
+    """
+    if caller.container.pod:  # a new agent's pod would end the guards, and with them the jobs
+        raise UsageError(
+            what="a pod can't have --lease; give --require-proof, and Kubernetes gives the proof"
+        )
+    if not (caller.node and caller.settings.cluster):
+        raise UsageError(what="--lease needs an agent with --node, --listen and the setting `cluster`")
+    if namespace_init(caller.peer.pid) is None:
+        raise UsageError(what="--lease needs a container with a pid namespace of its own")
+    leases.check_term(_cluster(caller), term)
+
+
+def read(caller: StandbyClient) -> LeaseStatus | None:
+    """Return the state of the job's newest lease, if this container accepts that as proof of death.
+
+    Call it before the nodes are asked. A lease that is read later may be that of a copy that they did not
+    have yet.
+    """
+    return leases.lease_status(caller.job, _with_jobs_witnesses(caller)) if caller.request.lease else None
+
+
+def wait_for_end(caller: StandbyClient, lease: LeaseStatus, silent: Collection[str]) -> None:
+    """End the renewals of a lease for good, and wait until it has run out on the nodes that it proves dead.
+
+    :raises NoMajorityError, NoLeaseError: nothing is proven.
+    """
+    cluster = _with_jobs_witnesses(caller)
+    proven = [node for node in silent if lease.has_run_out_on(node, cluster)]
+    left_on = leases.fence(caller.job, lease.incarnation, cluster, lease.started).left_on
+    time.sleep(max((left_on.get(node, 0.0) for node in proven), default=0.0))
+
+
+@contextmanager
+def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) -> Iterator[None]:
+    """Wrap a start from the beginning, or the restore of one container. A restore on nodes does this itself.
+
+    :param silent: the nodes that count as dead.
+    :raises NoMajorityError, LeaseHeldError: there is no lease, and the block has not run.
+    """
+    cluster = _cluster(caller)
+    awake = cluster.only(node for node in cluster.nodes if node not in silent)
+    if not (term := caller.request.lease):
+        leases.void_leases(job.id, awake)
+        yield
+        return
+    if not caller.alone:  # only a job's record can name other witnesses than the cluster file
+        job = replace(job, witnesses=for_new_lease(job, cluster, caller.settings, lambda: awake.nodes))
+    with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
+        lease = leases.acquire(quorum, job, term, dead=silent)
+        try:
+            yield
+        except CwError:
+            leases.withdraw(quorum, lease)
+            raise
+        if _start_guards(caller, quorum, lease, job) and not caller.alone:
+            with suppress(CwError, OSError):  # the job runs
+                caller.records.cluster.update(job, lease=lease.term, witnesses=job.witnesses)
+
+
+def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: ClusterJob) -> bool:
+    """Return whether all trees have got their guards. If not, the job runs on, and `ps` warns."""
+    deadline = time.monotonic() + _GUARD_PATIENCE.total_seconds()
+    while (own := caller.own_tree()) and own.runs:
+        try:
+            leases.start_guards(quorum, lease, job, new=False, for_standby=True)
+            return True
+        except CwError as error:
+            if time.monotonic() > deadline:
+                what = "it runs without its lease, so a silent node needs another proof of death"
+                fix = "mend the cause; the job's next start or restore gets a lease"
+                finding = Finding(leases.NO_LEASE, Severity.WARNING, what, error.message, fix)
+                running_findings.add(own.record, finding)
+                return False
+        time.sleep(deadlines.RETRY.total_seconds())
+    return False

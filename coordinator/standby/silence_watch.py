@@ -1,0 +1,155 @@
+"""Keeps asking the nodes that a container has counted as dead without proof.
+
+Invariant (P10): if such a node was only cut off, its older copy of the job ends within seconds once the node
+answers again. The nodes to ask are in the state directory, so that this outlasts the agent.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesQuestion, OlderCopy
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text, tree_store
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_typed, write_json
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+
+RAN_TWICE = "ran-twice"
+_ROUND = timedelta(seconds=2)
+"""The time between two questions to a silent node, and how long each may take."""
+_KEPT_FOR = timedelta(days=7)
+"""How long a silent node is asked about a job that no longer runs here."""
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class AssumedDeaths:
+    """The nodes that one start or restore of a job has counted as dead, and that have not answered since."""
+
+    job: str
+    owner: str
+    nodes: list[str]
+    began: str
+    starter: list[int] = field(default_factory=list)
+    """The pid and start time of the process that starts the job, until the job runs."""
+    boot: str = ""
+
+    @property
+    def is_starting(self) -> bool:
+        return bool(self.starter) and process_alive(self.starter[0], self.starter[1], self.boot)
+
+
+def _folder(state_dir: Path) -> Path:
+    return state_dir / "standbys" / "assumed-dead"
+
+
+@contextmanager
+def assuming_dead(state_dir: Path, job: str, owner: str, nodes: Sequence[str]) -> Iterator[None]:
+    """Wrap a start or restore that counts `nodes` as dead. If it fails, an older copy is left alone, since
+    that may be the only one. If this process is killed, nobody knows, and the older copy ends.
+    """
+    if not nodes:
+        yield
+        return
+    path = make_private_dir(_folder(state_dir)) / f"{job}.{time.time_ns()}.json"
+    starter = [os.getpid(), procfs.read_stat(os.getpid()).starttime]
+    assumed = AssumedDeaths(job, owner, list(nodes), now_text(), starter, procfs.boot_id())
+    write_json(path, asdict(assumed))
+    try:
+        yield
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+    with suppress(OSError):  # the end of this process has the same effect
+        write_json(path, asdict(replace(assumed, starter=[])))
+
+
+def start_watch(settings: Settings, node: str) -> None:
+    """Ask the silent nodes in a thread of the agent, until this process exits."""
+
+    def watch() -> None:
+        logged = ""
+        while True:
+            time.sleep(_ROUND.total_seconds())
+            try:
+                ask_silent_nodes(settings, node)
+            except Exception as error:
+                if str(error) != logged:
+                    _log.warning("warning: nodes that were counted as dead can't be asked: %s", error)
+                logged = str(error)
+
+    threading.Thread(target=watch, name="silent nodes", daemon=True).start()
+
+
+def ask_silent_nodes(settings: Settings, node: str) -> None:
+    """Tell each node that was counted as dead to end its older copies, and forget the nodes that answer."""
+    if not (pending := _pending(settings.state_dir)):
+        return
+    from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each  # gRPC is slow to import
+
+    assert settings.cluster is not None
+    cluster = Cluster.load(settings.cluster)
+    jobs = defaultdict[str, list[OlderCopy]](list)
+    for assumed in pending.values():
+        # A node that has left the cluster file is kept, since it may come back.
+        for silent in cluster.nodes.keys() & assumed.nodes:
+            jobs[silent].append(OlderCopy(job=assumed.job, owner=assumed.owner, before=assumed.began))
+    with cluster.connect(list(jobs)) as clients:
+        questions = {n: (clients[n], OlderCopiesQuestion(jobs=jobs[n], successor=node)) for n in jobs}
+        answers = ask_each(topics.END_OLDER_COPIES, questions, _ROUND)
+    ended = {n: answer["ended"] for n, answer in answers.items() if not isinstance(answer, CwError)}
+    for path, assumed in pending.items():
+        newer = _running_tree(settings.state_dir, assumed.job)
+        for heard in ended.keys() & assumed.nodes:
+            if assumed.job in ended[heard]:
+                _report(assumed, heard, newer)
+        left = [silent for silent in assumed.nodes if silent not in ended]
+        expired = not newer and datetime.now(UTC) - datetime.fromisoformat(assumed.began) > _KEPT_FOR
+        if expired or not left:
+            path.unlink()
+        elif left != assumed.nodes:
+            write_json(path, asdict(replace(assumed, nodes=left)))
+
+
+def _pending(state_dir: Path) -> dict[Path, AssumedDeaths]:
+    found = {}
+    for path in _folder(state_dir).glob("*.json"):
+        with suppress(StateDamagedError):  # one damaged file must not keep other jobs running twice
+            if (assumed := read_typed(path, AssumedDeaths)) and not assumed.is_starting:
+                found[path] = assumed
+    # A start that has failed just now has deleted its file before its process ended.
+    return {path: assumed for path, assumed in found.items() if path.exists()}
+
+
+def _running_tree(state_dir: Path, job: str) -> JobRecord | None:
+    for store in (JobStore(state_dir), tree_store(state_dir, 0)):
+        if store.knows(job) and (view := store.find(job)).runs:
+            return view.record
+    return None
+
+
+def _report(assumed: AssumedDeaths, node: str, newer: JobRecord | None) -> None:
+    finding = Finding(
+        RAN_TWICE,
+        Severity.WARNING,
+        "two copies of it have run at once, and the older one was ended",
+        f"{node} was counted as dead from {assumed.began} to {now_text()}",
+        "check the files and snapshots of that time; start it with `cw-standby --require-proof` or `--lease`",
+    )
+    _log.warning("warning: job %s: %s", assumed.job, finding)
+    if newer:
+        running_findings.add(newer, finding)
