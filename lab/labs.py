@@ -277,6 +277,9 @@ def down(name: str) -> None:
         if _read(name) is None and not network.namespaces_of(name):
             raise LabNotFoundError(lab=name)
         _remove(name)
+    from cw_snapshot.snapshot.network.translation import remembered  # slow to import
+
+    remembered.remove_ended()  # the lab's agents are gone, and can't do that
 
 
 def find(name: str) -> Lab:

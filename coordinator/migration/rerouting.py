@@ -63,7 +63,7 @@ class Rerouting:
     def __init__(
         self, job: ClusterJob, moves: Mapping[str, str], interfaces: Mapping[str, Interfaces]
     ) -> None:
-        self._job, self._moves = job, moves
+        self._job, self._moves, self._interfaces = job, moves, interfaces
         self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
         self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
         # An address that every node has, such as docker0's, stays as it is.
@@ -261,7 +261,9 @@ class Rerouting:
                 self._job,
                 nodes=[self._moves.get(node, node) for node in self._job.nodes],
                 former_addresses=self._former,
-                redirects=_listed(chain(self._redirects(ports), self.kept_ports(sockets))),
+                redirects=_listed(
+                    chain(self._redirects(ports), self.kept_ports(sockets), self._other_ports())
+                ),
                 aliases=_listed(self._aliases(ports)),
             )
             outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
@@ -279,7 +281,7 @@ class Rerouting:
                             yield flow.kind, address, flow.local_port
 
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
-        before = [Redirect(*each) for each in self._job.redirects]
+        before = [one for one in map(Redirect._make, self._job.redirects) if one.port]
         # A UDP redirect leads to the port's alias, which never changes.
         yield from (r for r in before if r.kind == "udp" or r.to not in self._new)
         fresh, job = [], self._job
@@ -298,6 +300,19 @@ class Rerouting:
                 fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
                 fresh.append(Redirect(kind, address, port, new))
         yield from fresh
+
+    def _other_ports(self) -> Iterator[Redirect]:
+        """Yield, with port 0, where all other TCP ports lead of the addresses that migrations have left."""
+        job = self._job
+        nodes_after = [self._moves.get(node, node) for node in job.nodes]
+        leads = {address: self._new_address(to) for _, address, port, to in job.redirects if not port}
+        leads |= self._new
+        # A first node's addresses belong to its tree, whichever tree leaves that node now.
+        for first, now in reversed(list(zip(job.first_nodes, nodes_after, strict=False))):
+            if first in self._moves:
+                leads |= pair_interfaces(self._interfaces[first], self._interfaces[now])
+        in_use = {address for node in nodes_after for address in self._addresses[node]}
+        return (Redirect("tcp", address, 0, to) for address, to in leads.items() if address not in in_use)
 
     def _aliases(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         before = [Redirect(*each) for each in self._job.aliases]

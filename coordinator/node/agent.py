@@ -64,7 +64,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
@@ -148,7 +148,7 @@ class Agent:
         self._standbys = StandbyRegistry(settings.state_dir)
         self._host = ""
         self._port: int | None = None
-        self._sweeper = RedirectSweeper(settings.state_dir, self.forget_old_addresses)
+        self._sweeper = RedirectSweeper(settings.state_dir, self._sweep_addresses)
         self._forgetting = threading.Lock()
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
@@ -343,6 +343,10 @@ class Agent:
                 # A job that is just being restored has a table before it has a record.
                 if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
                     old_addresses.remove(old_addresses.table_name(job))
+
+    def _sweep_addresses(self) -> None:
+        self.forget_old_addresses()
+        remembered.remove_ended()
 
     def _running_trees(self, job: str) -> list[int]:
         stores = tree_stores(self._settings.state_dir)

@@ -59,7 +59,7 @@ class LeaseGuardProcess:
 
     def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
         self._job, self._tree = lease["job"], tree
-        if (traced := namespace_init(init)) is None:
+        if (traced := lookup.namespace_init(init)) is None:
             raise NotGuardedError(tree=tree, job=self._job, why="it has no pid namespace of its own")
         request = {"lease": lease, "node": node, "tree": tree, "init": traced}
         # Not in the job's record: snapshots and `ps` would show the key.
@@ -94,20 +94,6 @@ class LeaseGuardProcess:
         said = self._process.communicate()[0].decode(errors="replace").splitlines() or ["its guard died"]
         if said[-1] != "ready":
             raise NotGuardedError(tree=self._tree, job=self._job, why=said[-1])
-
-
-def namespace_init(pid: int) -> int | None:
-    """Return pid 1 of a process's pid namespace, whose death ends that process too. That is a tree's cw-init,
-    or the first process of its container. None if the process has no such namespace.
-    """
-    if procfs.namespace(pid, "pid") == procfs.own_pid_namespace():
-        return None
-    if procfs.ns_pid(pid) == 1:
-        return pid
-    if (container := lookup.of_pid(pid)) is None:
-        return None
-    same_namespace = procfs.namespace(container.init, "pid") == procfs.namespace(pid, "pid")
-    return container.init if same_namespace and procfs.ns_pid(container.init) == 1 else None
 
 
 def _watched_pid(record: JobRecord) -> int:

@@ -115,7 +115,7 @@ class Placement:
             if now and kind == "tcp" and f"{address}:{port}" in dialled:
                 endpoints[f"{address}:{port}"] = now
             # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
-            if now not in (None, address) and (kind == "tcp" or address not in used):
+            if now not in (None, address) and ((kind == "tcp" and port) or address not in used):
                 found.append([kind, address, port, now])
         return replace(self, redirects=found, endpoints=endpoints)
 

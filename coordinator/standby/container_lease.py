@@ -18,7 +18,6 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.lease_quorum import Quorum, quorum_of
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
-from cw_snapshot.coordinator.node.lease_guard_start import namespace_init
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.records.jobs import running_findings
@@ -26,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.runtimes.lookup import namespace_init
 
 _GUARD_PATIENCE = timedelta(seconds=30)
 """How long the other containers may take to start their trees, which only then can get lease guards."""

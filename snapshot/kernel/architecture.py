@@ -24,6 +24,7 @@ _NUMBERS = {
     "move_pages": (279, 239),
     "ioprio_set": (251, 30),
     "ioprio_get": (252, 31),
+    "bpf": (321, 280),
 }
 """System call numbers by name, on x86_64 (asm/unistd_64.h) and on aarch64 (asm-generic/unistd.h). Numbers
 from 424 up are the same everywhere.

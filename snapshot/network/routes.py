@@ -16,6 +16,12 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.network import netns, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
+from cw_snapshot.snapshot.network.translation.remembered import (
+    TreeAddresses,
+    UnavailableError,
+    entries_for,
+    limits_note,
+)
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges, RouteRecord
 
@@ -49,6 +55,7 @@ class TreeRoutes:
         """The (address, TCP port) pairs to which new connections were redirected by NAT before this
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
+        self._remembered: TreeAddresses | None = None
 
     def prepare(self) -> None:
         """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
@@ -61,6 +68,8 @@ class TreeRoutes:
                 with _locked(folder):
                     RouteHolder(folder).start()
                     nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
+                with suppress(UnavailableError):  # the switch says so
+                    self._remembered = TreeAddresses(self._top)
 
     @contextmanager
     def _entered(self) -> Iterator[Path | None]:
@@ -118,8 +127,9 @@ class TreeRoutes:
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
+            all_tcp = not self._switch_remembered(routes)
             if routes["former"] is not None:
-                old_addresses.install(old_addresses.table_name(self.job), routes["former"])
+                old_addresses.install(old_addresses.table_name(self.job), routes["former"], all_tcp=all_tcp)
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
             # repeated just now leads to the target already, and must stay tracked.
             if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
@@ -127,6 +137,18 @@ class TreeRoutes:
                 conntrack.forget_leading_to(
                     routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
                 )
+
+    def _switch_remembered(self, routes: RouteChanges) -> bool:
+        """Lead the tree's own calls for earlier addresses to the present ones. Return whether that works."""
+        targets = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
+        entries = entries_for(targets | (routes["former"] or {}), routes["moves"], set(routes["here"]))
+        try:
+            self._remembered = self._remembered or TreeAddresses(self._top)
+            self._remembered.update(entries, keep_bound=True)
+        except UnavailableError as error:
+            _log.warning("warning: job %s: %s", self.job, limits_note(error))
+            return False
+        return True
 
     def complete(self) -> None:
         """After a migration's pause, delete the conntrack entries for TCP ports that NAT no longer redirects.
@@ -165,7 +187,7 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     return RouteRecord(
         tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
         aliases,
-        tuple(Redirect(*each) for each in routes["redirects"]),
+        tuple(one for one in map(Redirect._make, routes["redirects"]) if one.port),
         tuple(sorted({*record.retired, *routes["retired"]})),
         tuple(routes["here"]),
     )

@@ -88,6 +88,20 @@ def of_pid(pid: int) -> Container | None:
         return found and _refuse_unclaimed_pod(found)
 
 
+def namespace_init(pid: int) -> int | None:
+    """Return pid 1 of a process's pid namespace, whose death ends that process too. That is a tree's cw-init,
+    or the first process of its container. None if the process has no such namespace.
+    """
+    if procfs.namespace(pid, "pid") == procfs.own_pid_namespace():
+        return None
+    if procfs.ns_pid(pid) == 1:
+        return pid
+    if (container := of_pid(pid)) is None:
+        return None
+    same_namespace = procfs.namespace(container.init, "pid") == procfs.namespace(pid, "pid")
+    return container.init if same_namespace and procfs.ns_pid(container.init) == 1 else None
+
+
 def by_name(text: str) -> Container:
     """Find the container with this name, id prefix, or cgroup (its folder, or as in /proc/PID/cgroup).
 

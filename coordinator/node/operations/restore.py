@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
     RestorePagesResult,
     RestorePlanResult,
 )
-from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
+from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobRecord,
@@ -52,10 +52,10 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
 from cw_snapshot.snapshot.metadata.privileges import uids_of
+from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.nccl.control import NcclFailedError, NcclRanks, describe_statuses
-from cw_snapshot.snapshot.network.netns import network_of
-from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.snapshot.tcp import resets
@@ -290,14 +290,29 @@ class RestoreParticipant(Participant):
         if self._request.addresses is not None:
             self._translated = True
             with self._network():
-                old_addresses.reset(self._table, self._request.addresses.former)
+                self._translate_addresses(self._request.addresses)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": node.go(), "log_begin": log_begin}
 
+    def _translate_addresses(self, addresses: AddressTables) -> None:
+        """Lead the addresses that the job remembers to its present ones. Call it in the tree's network."""
+        node, _ = self._restoring
+        assert node.launched is not None
+        here = {address for each in netns.addresses().values() for address in each}
+        entries, all_tcp = remembered.entries_for(addresses.former, addresses.own, here), True
+        # A container that has stayed may still have the entries of its last tree.
+        if entries or self._request.into:
+            try:
+                remembered.TreeAddresses(node.launched.init).update(entries)
+                all_tcp = False
+            except remembered.UnavailableError as error:
+                node.notes += [remembered.limits_note(error)] if entries else []
+        old_addresses.reset(self._table, addresses.former, all_tcp=all_tcp)
+
     def _network(self) -> AbstractContextManager[None]:
-        return network_of(self._request.into.pid) if self._request.into else nullcontext()
+        return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()
 
     def _save_record(self) -> None:
         node, reader = self._restoring

@@ -65,7 +65,7 @@ class ClusterJob:
     redirects: list[list[Any]] = field(default_factory=list)
     """The job's ports that migrations have moved to another node, oldest first. Each is [kind of socket,
     address that peers know, port, real address]. New connections to the known address and port are redirected
-    to the real address.
+    to the real address. Port 0 is every other port of an address that the job has left.
     """
     aliases: list[list[Any]] = field(default_factory=list)
     """The job's UDP ports that have moved to another IP address in this incarnation, while peers still use

@@ -76,11 +76,13 @@ def port_rule(ip: str, port: Redirect) -> str:
     return f"{ip} daddr {old} {match} dport {port.port:d} dnat {ip} to {new}"
 
 
-def rules(name: str, targets: Mapping[str, str]) -> str:
+def rules(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> str:
     """Return the nft commands that recreate the table that redirects a restored job's old addresses to its
     new ones. With nothing to translate, they delete it.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
+    :param all_tcp: False if `remembered.py` leads the job's TCP connections to an `ADDRESS`, so that those of
+        other processes can be left alone.
     """
     lines = []
     pairs = [
@@ -95,7 +97,7 @@ def rules(name: str, targets: Mapping[str, str]) -> str:
         table = f"{ip} {name}"
         lines += [f"add table {table}", f"delete table {table}"]
         found = {old: new for old, new in pairs if old.version == version}
-        single = [port for port in ports if ipaddress.ip_address(port.address).version == version]
+        single = [one for one in ports if one.port and ipaddress.ip_address(one.address).version == version]
         if not found and not single:
             continue
         lines.append(f"add table {table}")
@@ -104,6 +106,8 @@ def rules(name: str, targets: Mapping[str, str]) -> str:
         lines.append(f"add rule {table} output meta l4proto udp meta mark {EXEMPT} return")
         lines.append(f"add rule {table} output tcp flags & (syn | ack) != syn return")
         lines += [f"add rule {table} output {port_rule(ip, port)}" for port in single]
+        if not all_tcp:
+            lines.append(f"add rule {table} output meta l4proto tcp return")
         lines += [
             f"add rule {table} output {ip} daddr {old} dnat to {new}"
             for old, new in sorted(found.items(), key=lambda item: int(item[0]))
@@ -138,20 +142,20 @@ def jobs_with_tables() -> list[str]:
     return found
 
 
-def install(name: str, targets: Mapping[str, str]) -> None:
+def install(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> None:
     """Create the nftables table that redirects a restored job's old addresses in our network namespace,
     atomically replacing one from an earlier restore.
 
     :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
     """
     try:
-        nft.apply(rules(name, targets))
+        nft.apply(rules(name, targets, all_tcp=all_tcp))
         conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, targets) if w[0] == "udp"})
     except (nft.NftError, conntrack.ConntrackError) as error:
         raise TranslationFailedError(why=error) from error
 
 
-def reset(name: str, targets: Mapping[str, str]) -> None:
+def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> None:
     """Like :func:`install`, for when the trees that used the present table have ended. Also forget the TCP
     connections that it has redirected and the new one would not.
 
@@ -159,7 +163,7 @@ def reset(name: str, targets: Mapping[str, str]) -> None:
     source port would inherit its NAT, and go to that node.
     """
     listed = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
-    install(name, targets)
+    install(name, targets, all_tcp=all_tcp)
     if before := set(_REDIRECTION.findall(listed)):
         with suppress(conntrack.ConntrackError):  # only a rare connection is at stake
             conntrack.forget(

@@ -41,6 +41,8 @@ class Flow(NamedTuple):
 class Redirect(NamedTuple):
     """One TCP or UDP port of a tree that has moved to another node: the job's processes still send to `port`
     at the old `address`, and nftables sends those packets to the address `to`.
+
+    In a job's record, port 0 stands for every other TCP port of that address; see `remembered.py`.
     """
 
     kind: str

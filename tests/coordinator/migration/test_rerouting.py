@@ -33,9 +33,21 @@ def moved(*moves: tuple[str, str]) -> ClusterJob:
 
 def test_a_listener_is_followed_until_it_is_home() -> None:
     away = ("n2", "n3"), ("n3", "n5")
-    assert moved(*away).redirects == [["tcp", f"10.0.0.{n}", 80, "10.0.0.5"] for n in (2, 3)]
+    expected = [["tcp", f"10.0.0.{n}", port, "10.0.0.5"] for port in (80, 0) for n in (2, 3)]
+    assert moved(*away).redirects == expected
     assert not moved(*away).former_addresses, "the source stays reachable"
-    assert moved(*away, ("n5", "n2")) == JOB
+    may_have_learnt = [["tcp", f"10.0.0.{n}", 0, "10.0.0.2"] for n in (3, 5)]
+    assert moved(*away, ("n5", "n2")) == replace(JOB, redirects=may_have_learnt)
+
+
+def test_other_ports_of_a_first_node_lead_to_its_tree_while_no_other_runs_there() -> None:
+    def other_ports(job):
+        return {address: to for _, address, port, to in job.redirects if not port}
+
+    job = replace(moved(("n2", "n3"), ("n1", "n2")), first_nodes=JOB.nodes)
+    assert other_ports(job) == {"10.0.0.1": "10.0.0.2"}
+    job = Rerouting(job, {"n2": "n5"}, NODES).job_after({0: []})
+    assert other_ports(job) == {"10.0.0.1": "10.0.0.5", "10.0.0.2": "10.0.0.3"}
 
 
 def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:

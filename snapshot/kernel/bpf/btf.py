@@ -1,0 +1,99 @@
+"""Finds the offsets of members in this kernel's structures, from its type information
+(Documentation/bpf/btf.rst).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+
+KERNEL_TYPES = Path("/sys/kernel/btf/vmlinux")
+_MAGIC = 0xEB9F
+_HEADER, _TYPE, _MEMBER = struct.Struct("=HBBIIIII"), struct.Struct("=III"), struct.Struct("=III")
+_STRUCT, _UNION = 4, 5
+_FIXED_BYTES = {1: 4, 3: 12, 14: 4, 17: 4}
+"""By kind of type: the bytes that follow its entry. These are int, array, variable and declaration tag."""
+_BYTES_PER_ITEM = {4: 12, 5: 12, 6: 8, 13: 8, 15: 12, 19: 12}
+"""By kind: the bytes for each item. These are struct, union, enum, prototype, section and 64-bit enum."""
+_NEWEST_KIND = 19
+
+
+class BtfError(ValueError):
+    """The type information is damaged or of a newer format, or lacks a member."""
+
+
+class KernelTypes:
+    """The types of one kernel. They are read only as far as needed, since a kernel has over 100,000.
+
+    :raises BtfError: from any method.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        magic, _, _, header_size, types_at, types_size, names_at, _ = self._unpack(_HEADER, 0)
+        if magic != _MAGIC:
+            raise BtfError("the kernel's type information has an unknown format")
+        self._names_at = header_size + names_at
+        self._next = header_size + types_at
+        self._end = self._next + types_size
+        self._places: list[int] = []
+        """Where each type that has been read begins. Its id is its index plus 1."""
+        self._structs: dict[str, int] = {}
+
+    def offset(self, structure: str, *path: str) -> int:
+        """Return the offset in bytes of a member, or of a member of that member and so on."""
+        while structure not in self._structs:
+            self._read_next(f"struct {structure}")
+        type_id, bits = self._structs[structure], 0
+        for name in path:
+            found = next((one for one in self._members(type_id) if one[0] == name), None)
+            if found is None:
+                raise BtfError(f"this kernel's struct {structure} has no member {'.'.join(path)}")
+            _, type_id, member_bits = found
+            bits += member_bits
+        return bits // 8
+
+    def _members(self, type_id: int, depth: int = 8) -> Iterator[tuple[str, int, int]]:
+        """Yield the name, type and bit offset of each member, also of those in anonymous members."""
+        while len(self._places) < type_id:
+            self._read_next(f"type {type_id}")
+        if not (type_id and depth):
+            return
+        place = self._places[type_id - 1]
+        _, info, _ = self._unpack(_TYPE, place)
+        if _kind(info) not in (_STRUCT, _UNION):
+            return
+        for index in range(info & 0xFFFF):
+            name_at, member_type, bits = self._unpack(_MEMBER, place + _TYPE.size + index * _MEMBER.size)
+            bits &= 0xFFFFFF  # the rest is the size of a bit field
+            if name_at:
+                yield self._name(name_at), member_type, bits
+            else:
+                inner = self._members(member_type, depth - 1)
+                yield from ((name, inner_type, bits + more) for name, inner_type, more in inner)
+
+    def _read_next(self, wanted: str) -> None:
+        if self._next >= self._end:
+            raise BtfError(f"the kernel's type information has no {wanted}")
+        name_at, info, _ = self._unpack(_TYPE, self._next)
+        if (kind := _kind(info)) > _NEWEST_KIND:
+            raise BtfError(f"the kernel's type information has the unknown kind {kind}")
+        self._places.append(self._next)
+        if kind == _STRUCT and name_at:
+            self._structs.setdefault(self._name(name_at), len(self._places))
+        self._next += _TYPE.size + _FIXED_BYTES.get(kind, 0) + _BYTES_PER_ITEM.get(kind, 0) * (info & 0xFFFF)
+
+    def _name(self, offset: int) -> str:
+        start = self._names_at + offset
+        return self._data[start : self._data.find(0, start)].decode(errors="replace")
+
+    def _unpack(self, form: struct.Struct, place: int) -> tuple[int, ...]:
+        try:
+            return form.unpack_from(self._data, place)
+        except struct.error as error:
+            raise BtfError("the kernel's type information is cut off") from error
+
+
+def _kind(info: int) -> int:
+    return info >> 24 & 0x1F

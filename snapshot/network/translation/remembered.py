@@ -1,0 +1,205 @@
+"""Lets one tree `bind` and `connect` to the addresses that its job remembers, on any port, without touching
+the node's other processes (docs/internals/routes.md).
+
+All trees of a node share one table and its programs (`address_program.py`). They are attached to the root
+cgroup and need no process of ours. They go when the table is empty.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.bpf import calls
+from cw_snapshot.snapshot.kernel.bpf.btf import KERNEL_TYPES, BtfError, KernelTypes
+from cw_snapshot.snapshot.kernel.bpf.calls import Hook
+from cw_snapshot.snapshot.network.translation import address_program
+from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, KEY, NAME, VALUE, packed
+from cw_snapshot.snapshot.runtimes import lookup
+
+_LOCK = Path("/run/cw-snapshot-addresses.lock")
+_MOST_ENTRIES = 1 << 20
+_PRESENT = 0
+"""The kind of the entry that keeps the programs attached for a tree which has no addresses yet."""
+_TICKS_MASK = 0xFFFFFFFF
+_Entries = dict[tuple[bytes, int, int], bytes]
+"""By address, port and kind of call: the address to use."""
+
+
+class UnavailableError(Exception):
+    """This node can't translate addresses for one tree alone. The text says why."""
+
+
+def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collection[str]) -> _Entries:
+    """Return what a tree's calls need. Pure.
+
+    :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`. Port 0 is any other.
+    :param own: the new address for each of the tree's own last ones.
+    :param here: the addresses that the tree has now.
+    """
+    whole, ports, earlier = dict[str, str](), list[tuple[str, int]](), dict[str, str]()
+    for target, new in targets.items():
+        kind, old, port = target.split() if " " in target else ("", target, "0")
+        if not kind or (port == "0" and old not in targets):
+            whole[old] = new
+        elif kind == "tcp" and port != "0":
+            ports.append((old, int(port)))
+            earlier[old] = new
+    found = {(packed(old), 0, CONNECT): packed(new) for old, new in whole.items() if old not in here}
+    # nftables redirects such a port, and maybe to another tree than the rest of its address.
+    found |= {(packed(old), port, CONNECT): packed(old) for old, port in ports if old in whole}
+    bound = {old: new for one in (earlier, whole, own) for old, new in one.items() if new in here}
+    return found | {(packed(old), 0, BIND): packed(new) for old, new in bound.items() if old not in here}
+
+
+class TreeAddresses:
+    """One tree's part of the node's table. Making it is slow, so do that before a pause.
+
+    :param pid: a process of the tree.
+    :raises UnavailableError: from here and from :meth:`update`.
+    """
+
+    def __init__(self, pid: int) -> None:
+        with _as_unavailable():
+            if (init := lookup.namespace_init(pid)) is None:
+                raise UnavailableError("the job has no pid namespace of its own")
+            _check_own_clock()
+            self._init = init
+            self._identity = (procfs.namespace(init, "pid"), procfs.read_stat(init).starttime & _TICKS_MASK)
+            with _locked_root() as root, ExitStack() as held:
+                table = _attach(root, held)
+                self._entries: _Entries = {}
+                for key, value in _remove_ended(table):
+                    inode, ticks, address, port, kind = KEY.unpack(key)
+                    if (inode, ticks) == self._identity and kind != _PRESENT:
+                        self._entries[address, int.from_bytes(port), kind] = VALUE.unpack(value)[0]
+                self._put(table, (bytes(16), 0, _PRESENT), bytes(16))
+
+    def update(self, entries: _Entries, *, keep_bound: bool = False) -> None:
+        """Replace the tree's entries. New ones are written before old ones go.
+
+        :param keep_bound: the tree has not moved, so the addresses that it may bind stay.
+        """
+        if keep_bound:
+            entries = entries | {key: to for key, to in self._entries.items() if key[2] == BIND}
+        with _as_unavailable(), _locked_root() as root, ExitStack() as held:
+            if (table := _open_table(root, held)) is None:
+                raise UnavailableError("somebody has removed our BPF programs")
+            for key, address in entries.items() - self._entries.items():
+                self._put(table, key, address)
+            for key in self._entries.keys() - entries.keys():
+                calls.delete(table, self._key(key))
+        self._entries = entries
+
+    def _key(self, key: tuple[bytes, int, int]) -> bytes:
+        address, port, kind = key
+        return KEY.pack(*self._identity, address, port.to_bytes(2), kind)
+
+    def _put(self, table: int, key: tuple[bytes, int, int], address: bytes) -> None:
+        calls.put(table, self._key(key), VALUE.pack(address, self._init, procfs.own_pid_namespace()))
+
+
+def remove_ended() -> None:
+    """Remove the entries of trees that have ended, and our programs if no entry is left."""
+    if not _LOCK.exists():  # nothing was attached since the boot
+        return
+    with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as held:
+        if (table := _open_table(root, held)) is not None and not _remove_ended(table):
+            for hook, program in _our_programs(root).items():
+                calls.detach(root, hook, program.id)
+
+
+def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
+    """Delete the entries of trees that have ended, and return the others."""
+    found, own_namespace = list(calls.entries(table, KEY.size, VALUE.size)), procfs.own_pid_namespace()
+    lives, kept = dict[tuple[int, int], bool](), []
+    for key, value in found:
+        ticks, (_, init, namespace) = KEY.unpack(key)[1], VALUE.unpack(value)
+        if (init, ticks) not in lives:
+            lives[init, ticks] = _is_alive(init, ticks)
+        if lives[init, ticks] or namespace != own_namespace:  # a pid of another namespace tells us nothing
+            kept.append((key, value))
+        else:
+            calls.delete(table, key)
+    return kept
+
+
+def _is_alive(pid: int, ticks: int) -> bool:
+    try:
+        stat = procfs.read_stat(pid)
+    except procfs.ProcessGoneError:
+        return False
+    return stat.starttime & _TICKS_MASK == ticks and stat.state not in "ZX"
+
+
+def _check_own_clock() -> None:
+    """/proc shifts start times by the reader's time namespace, and the program would then match nothing."""
+    with suppress(FileNotFoundError):
+        words = (procfs.PROC / "self/timens_offsets").read_text().split()
+        if any(word.lstrip("-").isdigit() and int(word) for word in words):
+            raise UnavailableError("cw-snapshot runs in a time namespace")
+
+
+def _our_programs(root: int) -> dict[Hook, calls.AttachedProgram]:
+    return {hook: one for hook in Hook for one in calls.attached(root, hook) if one.name == NAME}
+
+
+def _open_table(root: int, held: ExitStack) -> int | None:
+    if not (programs := _our_programs(root)):
+        return None
+    held.callback(os.close, table := calls.open_map(next(iter(programs.values())).first_map))
+    return table
+
+
+def _attach(root: int, held: ExitStack) -> int:
+    """Return the table, and attach the programs that are missing. Somebody may have been killed halfway."""
+    if (table := _open_table(root, held)) is None:
+        held.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
+    if missing := set(Hook) - _our_programs(root).keys():
+        offsets = address_program.Offsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
+        for hook in missing:
+            calls.attach(root, hook, NAME, address_program.assemble(hook, table, offsets))
+    return table
+
+
+@contextmanager
+def _locked_root() -> Iterator[int]:
+    """Yield a descriptor of the node's root cgroup, while no other process changes our programs or table."""
+    with ExitStack() as held:
+        held.callback(os.close, lock := os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600))
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        held.callback(os.close, root := os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY))
+        yield root
+
+
+def _root_cgroup() -> Path:
+    """Return the root of cgroup version 2. It may be mounted only for pid 1, as on a lab's node."""
+    for pid in ("self", "1"):
+        mounted = cgroups.hierarchies(os.fsdecode((procfs.PROC / pid / "mountinfo").read_bytes()))
+        for hierarchy in (one for one in mounted if one.version == 2):
+            folder = procfs.PROC / pid / "root" / hierarchy.mount.relative_to("/")
+            # Every cgroup but the root has a type, also one that a cgroup namespace shows as its root.
+            if (folder / "cgroup.procs").exists() and not (folder / "cgroup.type").exists():
+                return folder
+    raise UnavailableError("the root of cgroup version 2 is not mounted")
+
+
+@contextmanager
+def _as_unavailable() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, BtfError, CwError) as error:
+        raise UnavailableError(str(error)) from error
+
+
+def limits_note(error: UnavailableError) -> str:
+    """Say what a job lacks on a node without this translation."""
+    return (
+        f"the job can't bind its earlier address here, or reach new ports of a migrated rank: {error}. "
+        "docs/internals/routes.md names what that needs"
+    )

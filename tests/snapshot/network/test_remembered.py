@@ -1,0 +1,106 @@
+"""The addresses in one tree's own calls of bind and connect."""
+
+from __future__ import annotations
+
+import struct
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.bpf.btf import BtfError, KernelTypes
+from cw_snapshot.snapshot.network.translation import remembered
+from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, packed
+from cw_snapshot.snapshot.network.translation.remembered import TreeAddresses, entries_for
+
+A, B, C, D = (f"192.0.2.{n}" for n in range(1, 5))
+
+
+def test_what_a_tree_may_dial_and_bind():
+    targets = {A: C, f"tcp {A} 80": D, f"tcp {B} 0": D, f"tcp {C} 81": D, f"udp {B} 53": D}
+    assert entries_for(targets, {D: C}, {C}) == {
+        (packed(A), 0, CONNECT): packed(C),
+        (packed(A), 80, CONNECT): packed(A),
+        (packed(B), 0, CONNECT): packed(D),
+        (packed(A), 0, BIND): packed(C),
+        (packed(D), 0, BIND): packed(C),  # another tree has it now, so it is not for dialling
+    }
+
+
+def types_of(body: bytes, names: bytes = b"\0task\0pid\0") -> KernelTypes:
+    return KernelTypes(struct.pack("=HBBIIIII", 0xEB9F, 1, 0, 24, 0, len(body), len(body), 0) + body + names)
+
+
+def test_a_member_of_an_anonymous_member():
+    outer = struct.pack("=6I", 1, 4 << 24 | 1, 0, 0, 2, 64)
+    union = struct.pack("=6I", 0, 5 << 24 | 1, 0, 6, 0, 32)
+    assert types_of(outer + union).offset("task", "pid") == 12
+    with pytest.raises(BtfError, match="no member tgid"):
+        types_of(outer + union).offset("task", "tgid")
+
+
+@seed(57)
+@given(st.lists(st.sampled_from([0, 1, 2, 6, 64, 4 << 24 | 1, 5 << 24 | 2, 2**32 - 1]), max_size=24))
+def test_damaged_types_give_only_our_error(words):
+    with suppress(BtfError):
+        types_of(struct.pack(f"={len(words)}I", *words)).offset("task", "pid")
+
+
+PROBE = """
+import socket, subprocess, sys
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+print("ready", flush=True)
+for line in sys.stdin:
+    *prefix, call, address, port = line.split()
+    program = '''
+import socket, sys
+call, address, port = sys.argv[1:]
+family = socket.AF_INET6 if ":" in address else socket.AF_INET
+server = socket.create_server(("::", int(port)), family=socket.AF_INET6, dualstack_ipv6=True)
+s = socket.socket(family)
+try:
+    s.bind((address, 0)) if call == "bind" else s.connect((address, int(port)))
+    print((s.getsockname() if call == "bind" else s.getpeername())[0])
+except OSError:
+    print("fails")
+'''
+    subprocess.run([*prefix, sys.executable, "-IS", "-c", program, call, address, port])
+"""
+
+
+@pytest.mark.root
+def test_only_that_tree_is_led_elsewhere():
+    def start(stack):
+        command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-IS", "-c", PROBE]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+        process = stack.enter_context(subprocess.Popen(command, **pipes))
+        assert process.stdout.readline() == "ready\n"
+
+        def ask(*words):
+            print(*words, file=process.stdin)
+            return process.stdout.readline().strip()
+
+        return procfs.children(process.pid)[0], ask
+
+    with ExitStack() as stack:
+        stack.callback(remembered.remove_ended)
+        (init, job), (_, neighbour) = start(stack), start(stack)
+        targets = {A: "127.0.0.5", f"tcp {A} 81": B, "2001:db8::1": "::1"}
+        TreeAddresses(init).update(entries_for(targets, {}, {"127.0.0.5", "::1"}))
+        remembered.remove_ended()
+        for call in ("bind", "connect"):
+            assert job(call, A, 80) == "127.0.0.5"
+            assert job(call, f"::ffff:{A}", 80) == "::ffff:127.0.0.5"
+            assert job(call, "2001:db8::1", 80) == "::1"
+            assert job(call, "127.0.0.6", 80) == "127.0.0.6"
+            assert neighbour(call, A, 80) == "fails"
+        assert job("unshare", "--pid", "--fork", "connect", A, 80) == "127.0.0.5"
+        assert job("connect", A, 81) == "fails", "that port is left to nftables"
+
+        TreeAddresses(init).update(entries_for({B: "127.0.0.7"}, {}, ()), keep_bound=True)
+        assert [job("connect", A, 80), job("connect", B, 80)] == ["fails", "127.0.0.7"]
+        assert job("bind", A, 80) == "127.0.0.5"
