@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from datetime import timedelta
+import time
+from datetime import UTC, datetime, timedelta
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, arguments, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, arguments, command, note, settings_options
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
@@ -17,12 +18,12 @@ _INSIDE = "CW_SNAPSHOT_DRILL"
 """The variable that is set once the command has re-executed itself in its own namespaces."""
 
 
-def parse_run_for(text: str) -> timedelta:
-    """Parse the value of --for: how long a drill lets the restored job run."""
+def parse_run_for(text: str, option: str = "--for") -> timedelta:
+    """Parse the value of --for, which is how long a drill lets the restored job run, or of --gap."""
     try:
         return parse_duration(text)
     except ValueError as error:
-        raise UsageError(what=f"--for: {error}") from error
+        raise UsageError(what=f"{option}: {error}") from error
 
 
 @command(
@@ -41,12 +42,19 @@ def parse_run_for(text: str) -> timedelta:
 @settings_options("repository", "threads", "trust")
 @click.option("--for", "run_for", default="10s", show_default=True, help="How long to watch the job.")
 @click.option(
+    "--gap",
+    metavar="DURATION",
+    help="First wait until the snapshot is this old, as it would be after a wait in a queue.",
+)
+@click.option(
     "--same-step",
     is_flag=True,
     help="Then kill the drill's last tree, and check that a recovery would go on at the same step.",
 )
 @click.argument("snapshot", metavar="SNAP")
-def drill_command(context: CommandContext, run_for: str, same_step: bool, snapshot: str) -> None:
+def drill_command(
+    context: CommandContext, run_for: str, gap: str | None, same_step: bool, snapshot: str
+) -> None:
     """Restore SNAP in isolation, let it run for a while, check every rank, and throw it away.
 
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
@@ -56,6 +64,7 @@ def drill_command(context: CommandContext, run_for: str, same_step: bool, snapsh
     from cw_snapshot.coordinator.drill.run import drill, isolated_command
 
     limit = parse_run_for(run_for)
+    least_age = parse_run_for(gap, "--gap") if gap else timedelta()
     context.store()
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"
@@ -65,6 +74,12 @@ def drill_command(context: CommandContext, run_for: str, same_step: bool, snapsh
         except OSError as error:
             raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
     repository = context.repository()
+    if least_age:
+        commit = repository.read_commit(repository.find(snapshot))
+        snapshot = commit.snapshot  # `latest:` may mean a newer one after the wait
+        if (left := (commit.created + least_age - datetime.now(UTC)).total_seconds()) > 0:
+            note(f"waiting for {left:.0f} s, until {snapshot} is {gap} old")
+            time.sleep(left)
     with TerminalProgress() as display:
         report = drill(snapshot, repository, context.settings, limit, display, same_step=same_step)
 

@@ -40,6 +40,10 @@ add_executable(cw-ranks tools/ranks.c)
 target_compile_options(cw-ranks PRIVATE ${CW_STATIC_OPTIONS})
 target_link_options(cw-ranks PRIVATE -static ${CW_STATIC_OPTIONS})
 
+# Preloaded into a job that was started with --hide-gap.
+add_library(cwclock MODULE clock/callers.c clock/readings.c clock/waits.c)
+install(TARGETS cwclock LIBRARY DESTINATION cw_snapshot/native)
+
 add_library(cw_bind_aside MODULE restore/staged_bind.c)
 set_target_properties(cw_bind_aside PROPERTIES PREFIX "")
 install(TARGETS cw_bind_aside LIBRARY DESTINATION cw_snapshot/native)

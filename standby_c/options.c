@@ -34,6 +34,8 @@ static const char help[] =
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
 	"  --files POLICY     rewind (default), keep or refuse files that changed after the snapshot.\n"
 	"  --gpu              The job uses NVIDIA GPUs.\n"
+	"  --hide-gap NAMES   After a restore, the wall clock of these libraries goes on from the snapshot,\n"
+	"                     and catches up slowly. JAX needs jaxlib.\n"
 	"  --allow-io-uring   Don't deny io_uring. A job that uses it can't be taken.\n"
 	"  --wait TIME        How long to wait for the agent, the other containers, and the end of an\n"
 	"                     earlier incarnation (default: 10m).\n"
@@ -64,6 +66,7 @@ static const struct option known[] = {
 	{ "same-step", no_argument, NULL, FOR_AGENT },
 	{ "require-proof", no_argument, NULL, FOR_AGENT },
 	{ "lease", required_argument, NULL, FOR_AGENT },
+	{ "hide-gap", required_argument, NULL, FOR_AGENT },
 	{ "on-signal", required_argument, NULL, ON_SIGNAL },
 	{ "wait", required_argument, NULL, WAIT },
 	{ "socket", required_argument, NULL, SOCKET },

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.settings import parse_duration, parse_variables
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
+from cw_snapshot.snapshot.wall_clock import parse_names
 
 _OPTIONS = (
     click.option("--job-id", required=True, help="The job's name, used to find its snapshots."),
@@ -65,6 +66,12 @@ _OPTIONS = (
         help="With --nodes: journal the steps of a data-parallel torch job, so that `recover` loses none. "
         "See docs/guides/same-step.md.",
     ),
+    click.option(
+        "--hide-gap",
+        metavar="LIBRARY,...",
+        help="After a restore, the wall clock of these libraries goes on from the snapshot, and catches up "
+        "slowly. JAX needs `jaxlib`. See docs/guides/programs.md.",
+    ),
     click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED),
 )
 
@@ -93,6 +100,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         pass_env: tuple[str, ...],
         gpu: bool,
         same_step: bool,
+        hide_gap: str | None,
         lease: str | None,
         cmd: tuple[str, ...],
         **others: Any,
@@ -122,6 +130,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             gpu=gpu,
             stdin=input_of(),
             pass_env=passed,
+            hide_gap="" if hide_gap is None else parse_names(hide_gap),
             lease=None if lease is None else _parse_lease(lease, on_nodes=others["nodes"] is not None),
             strict=context.settings.strict_start,
             findings=_slurm_findings(context, others["nodes"]),

@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
 from cw_snapshot.snapshot.tuning import inherited
@@ -492,6 +493,8 @@ def _start_request(
         job.setdefault(variable, interface)
     if request.gpu:
         job |= for_snapshots(request.job, rank, job) | {WANTS_LIBRARIES: "1"}
+    if request.hide_gap:
+        job[wall_clock.VARIABLE] = request.hide_gap
     return wire.StartRequest(
         job=request.job,
         command=request.command,

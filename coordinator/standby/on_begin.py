@@ -45,11 +45,12 @@ from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
-from cw_snapshot.coordinator.standby.service import libraries_for
+from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
 from cw_snapshot.coordinator.standby.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
@@ -505,6 +506,11 @@ def _variables(caller: StandbyClient, *, early: bool, hook: bool) -> dict[str, s
     variables = caller.environment | rseq.job_variables(caller.environment)
     if hook:
         variables = with_hook(variables, caller.request.folder)
+    if caller.request.hide_gap:
+        variables[wall_clock.VARIABLE] = caller.request.hide_gap
+    if variables.get(wall_clock.VARIABLE):
+        library = clock_library_for(caller.peer.pid, caller.request.folder, caller.settings)
+        variables = wall_clock.with_library(variables, library)
     if not caller.request.gpu:
         return variables
     added = for_snapshots(caller.job, caller.request.tree, variables)

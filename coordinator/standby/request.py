@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.wall_clock import parse_names
 
 MAX_MESSAGE_BYTES = 16384
 """The size in bytes of the largest message between a cw-standby and the agent. It must match
@@ -54,6 +55,7 @@ class StandbyRequest:
     require_proof: bool = False
     """Whether a silent node must be proven dead before the job goes on here. `lease` implies it."""
     lease: timedelta | None = None
+    hide_gap: str = ""
 
     @property
     def spare(self) -> bool:
@@ -98,6 +100,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         same_step=same_step,
         require_proof="require-proof" in given or "lease" in given,
         lease=_time("--lease", given["lease"]) if "lease" in given else None,
+        hide_gap=parse_names(given["hide-gap"]) if "hide-gap" in given else "",
         folder=Path(given.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )

@@ -20,7 +20,9 @@ from cw_snapshot.coordinator.shares.slots import SlotLimit
 from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
 from cw_snapshot.coordinator.standby.silence_watch import start_watch
 from cw_snapshot.coordinator.state import make_private_dir
-from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds, build_name
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 
@@ -65,6 +67,22 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
     builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
     # None: an earlier release's agent still runs, or the container has mounted single files.
     return folder / BUILDS / builds.claim_current(pid) if builds else folder
+
+
+def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
+    """As :func:`libraries_for`, for the library of `--hide-gap`.
+
+    It is a build of its own. In the GPU libraries' build, it would make earlier releases refuse the snapshots
+    of all GPU jobs.
+
+    :raises UsageError: the container has not mounted the agent's folder.
+    """
+    builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
+    if builds is None:
+        raise UsageError(what=f"--hide-gap needs the agent's whole folder at {folder}, not single files")
+    files = {wall_clock.LIBRARY: wall_clock.installed_library().read_bytes()}
+    builds.claim(build := build_name(files), pid, "the agent", files)
+    return folder / BUILDS / build / wall_clock.LIBRARY
 
 
 def _install(source: Path, target: Path) -> None:

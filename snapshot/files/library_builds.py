@@ -15,13 +15,14 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
@@ -33,6 +34,8 @@ LIBRARIES = (
     "libnccl-profiler-cwsnap.so",
     "libcwverbs.so",
 )
+STORED_LIBRARIES = (*LIBRARIES, wall_clock.LIBRARY)
+"""The files that a build may have. The agent's own has `LIBRARIES`."""
 _OTHER_NAMES = {"librccl-net-cwsnap.so": "libnccl-net-cwsnap.so"}
 """Further links to a build's files. They are no part of a build: an earlier release refuses a snapshot whose
 build has a file that it does not know.
@@ -69,8 +72,8 @@ def build_name(files: Mapping[str, bytes]) -> str:
     return blake3("".join(lines).encode()).hexdigest()
 
 
-def _read(folder: Path) -> dict[str, bytes]:
-    return {name: (folder / name).read_bytes() for name in LIBRARIES if (folder / name).is_file()}
+def _read(folder: Path, names: Sequence[str] = STORED_LIBRARIES) -> dict[str, bytes]:
+    return {name: (folder / name).read_bytes() for name in names if (folder / name).is_file()}
 
 
 def _claimant(pid: int) -> str:
@@ -127,7 +130,7 @@ class LibraryBuilds:
             for unknown in folder.glob(f"{BUILDS}/[0-9a-f]*"):  # their claims were lost
                 (records / f"{unknown.name}.{_AGENT}").touch()
             _link(records / "folder", str(folder))
-        cls(records)._install(_read(installed))
+        cls(records)._install(_read(installed, LIBRARIES))
 
     @classmethod
     def mounted_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> LibraryBuilds | None:

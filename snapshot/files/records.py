@@ -7,7 +7,7 @@ import re
 import stat
 import struct
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ updated; see :mod:`..libraries`.
 OLD_COPY = re.compile(rf"(?P<folder>.*?/{OLD_COPIES})/\d+(?P<origin>/.+)", re.DOTALL)
 _OWN_BINARIES = (
     "cw-ranks",
+    "libcwclock.so",
     "libcwnccl.so",
     "libcwnccl-named.so",
     "libcwverbs.so",
@@ -70,6 +71,8 @@ class FileRecord:
     """Whether any change to the file after the snapshot is sure to alter its mtime, so that an equal mtime
     proves equal contents. A take determines this only for files whose existing bytes the job may overwrite.
     """
+    ctime_ns: int = field(default=0, compare=False)
+    """When the file was last written, created or renamed. Only the take knows it: no snapshot stores it."""
 
     @property
     def writable(self) -> bool:
@@ -119,7 +122,8 @@ class FileRecord:
 
     def to_json(self) -> dict[str, Any]:
         # Older versions refuse a snapshot with a field that they don't know.
-        return {f.name: getattr(self, f.name) for f in fields(self) if self.settled or f.name != "settled"}
+        left_out = {"ctime_ns"} if self.settled else {"ctime_ns", "settled"}
+        return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in left_out}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> FileRecord:
@@ -139,6 +143,7 @@ def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
         mtime_ns=now.st_mtime_ns,
         dev=now.st_dev,
         ino=now.st_ino,
+        ctime_ns=now.st_ctime_ns,
     )
 
 

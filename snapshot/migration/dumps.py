@@ -27,6 +27,9 @@ from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 
+_SEARCH_IN_PAUSE_BYTES = 128 << 20
+"""How much memory is searched in the pause for the names of new files in /dev/shm and TMPDIR: about 60 ms."""
+
 
 class _MigrationDump(TreeTake):
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
@@ -103,7 +106,10 @@ class PreCopyDump(_MigrationDump):
             name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
         }
         copies |= {f"first/{name}": data for name, data in carried.items()}
-        return ImageBundle(self._describe(self.records) | self._files.metadata(), needed, copies)
+        metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
+        # This only rules out other jobs' files before the pause. The job's own will have changed by then.
+        self._files.closed.capture([member.pid for member in self.tree.living])
+        return ImageBundle(metadata, needed, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -169,6 +175,8 @@ class FinalDump(_MigrationDump):
         for ns_pid, layout in layouts.items():
             seen = self._mapping_info.get(ns_pid)
             vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
+        if first is not None:
+            self._files.closed.foreign |= first._files.closed.foreign
         self._read_files()
         if first is None:
             carried, copies = self._capture_files()
@@ -176,11 +184,13 @@ class FinalDump(_MigrationDump):
         else:
             self._files.is_own_folder = first._files.is_own_folder
             carried, stored = self._files.capture_changes(first.records, self._images, self._root_facts), {}
-        self.notes += repairs.after_pause(self._images)
+        pids = [member.pid for member in self.tree.living]
+        carried = carried | self._files.closed.capture(pids, _SEARCH_IN_PAUSE_BYTES)
+        self.notes += [*self._files.closed.findings, *repairs.after_pause(self._images)]
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None
         metadata = self._describe(self._files.records) | stored | self._namespaces.metadata(self._images)
-        metadata |= self._files.folder_positions
+        metadata |= self._files.folder_positions | self._files.own_files_metadata()
         return ImageBundle(metadata, read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:

@@ -31,8 +31,9 @@ from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_of
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.files.take import copy_selection, large_files, required_paths
+from cw_snapshot.snapshot.files.take import copy_selection, large_files, own_inputs, required_paths
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
+from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
 from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
@@ -57,6 +58,11 @@ _WARNINGS = {
     "volatile-files": (
         "the snapshot lacks files in /tmp, /run or /dev/shm, which no other node has and a reboot removes",
         "if the job needs them, keep them on a shared file system or copy them before a restore",
+    ),
+    "own-inputs": (
+        "the job reads a checkpoint, or a file that it has made or fetched, which is too large to store: a "
+        "restore needs it at this path",
+        "if the job will delete it, use smaller shards, or load the checkpoint without mmap",
     ),
     "database": (
         "the job has a database open: a restore is refused once the database has changed",
@@ -111,6 +117,8 @@ def findings(
             record.mapped and record.mtime_ns / 1e9 < job.began and kind is FileKind.PLAIN
         )  # a data set
         found += _check_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
+        if goes_on and not record.carried and OwnInputs(job.uid, job.began).includes(record):
+            found.append(("own-inputs", f"{record.path}, {record.size} bytes"))
     found += [
         ("volatile-files", f"{place.entries} file(s) in {place.path}")
         for place in places
@@ -140,6 +148,8 @@ def _check_file(
     if not (record.writable and now.exists and (goes_on or record.carried)):
         if now.mtime_ns != record.mtime_ns:
             now = inspect_file(record, root)
+        if record.carried and not record.writable:  # the restore recreates the folder of an input
+            now = replace(now, folder_gone=False)
         decision = decide(record, now, FilePolicy.REWIND, kind)
         if decision.act is FileAction.REFUSE:
             yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
@@ -232,7 +242,8 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
         files, in_memory, outputs_of(facts.stdio), large_files.copy_budget(carry_size)
     )
     files = _mark_copied(files, copy_selection.small_files(files, in_memory) + large)
-    files = _mark_copied(files, file_evidence.copied_after_pause(files))
+    inputs = OwnInputs(facts.uid, facts.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
+    files = _mark_copied(files, file_evidence.copied_after_pause(files, inputs))
     folders = TemporaryFolderSearch(facts.tmpdir, root, facts.began, facts.uid, {})
     places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
     places = required_paths.inspect_paths(places, root, facts.began, files)

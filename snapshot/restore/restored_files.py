@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore import missing_paths, projected_volumes
+from cw_snapshot.snapshot.files.restore import missing_paths, own_files, projected_volumes
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, apply, edit_images
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
@@ -58,6 +58,7 @@ class RestoredFiles:
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
         old.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
+        self._input_folders: list[required_paths.RequiredPath] = []
         self._moved: dict[str, str] = {}
         self._libraries: RestoredStandbyLibraries | None = None
         if isinstance(root, ContainerRoot):
@@ -115,8 +116,11 @@ class RestoredFiles:
         """
         access = self._access
         found = self._old.substitute_copies(found) if self._root == ROOT else found
+        found, self._input_folders = own_files.with_input_folders(found, self._metadata, self._root)
+        found += own_files.closed(self._metadata, self._root)
         self.decisions = access.refuse_denied(found, self._redirect_to, only_changes=only_changes)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
+        places += map(missing_paths.to_create, self._input_folders)
         self.place_decisions = access.refuse_denied(places, only_changes=True)
         opens = {} if only_changes else self._metadata.get(access_modes.KEY, {})
         refused = [*access.refusals(opens), *recreated_files.refusals(self.places, access)]
@@ -163,7 +167,7 @@ class RestoredFiles:
                 ]
                 for decisions in (self.decisions, self.place_decisions)
             )
-            missing_paths.create_missing(self.places, places, notes, root)
+            missing_paths.create_missing([*self.places, *self._input_folders], places, notes, root)
             to = self._redirect_to
             return apply(
                 files,

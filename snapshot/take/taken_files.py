@@ -21,9 +21,11 @@ from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
+from cw_snapshot.snapshot.files.take import closed_files, own_inputs, required_paths
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
-from cw_snapshot.snapshot.files.take import required_paths
-from cw_snapshot.snapshot.files.take.large_files import LargeFiles
+from cw_snapshot.snapshot.files.take.closed_files import ClosedFiles
+from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
+from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -52,7 +54,11 @@ class TakenFiles:
         self._goes_on = goes_on
         self._large = LargeFiles(root, carry_size or 0)
         self._protects = goes_on and carry_size is not None
+        self._input_bytes = own_inputs.MIGRATION_BYTES if carry_size is None else own_inputs.TAKE_BYTES
+        self._inputs: OwnInputs | None = None
+        self._input_folders: list[required_paths.RequiredPath] = []
         self._holding = ExitStack()
+        self.closed = ClosedFiles((), root, 0, 0)
         self._evidence = file_evidence.CapturedFiles([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
@@ -87,7 +93,7 @@ class TakenFiles:
         """Estimate how many bytes of large files that the job writes will be copied during the pause."""
         return self._large.predict(processes, outputs_of(job.stdio))
 
-    def prepare(self, images: Path, mapped: Collection[str]) -> None:
+    def prepare(self, images: Path, mapped: Collection[str], job: RootProcessInfo) -> None:
         """Before the pause, read ahead the job's large written files and the files that its container has
         written, so that the pause has less to copy.
 
@@ -95,6 +101,12 @@ class TakenFiles:
         """
         if self._changes:
             self._changes.prefetch({*mapped, *linked_files.written_paths(images)})
+        self._inputs = OwnInputs(job.uid, job.began, copy_budget(self._input_bytes))
+        if not self._changes:  # a container's own files are all stored
+            self.closed = ClosedFiles(
+                (closed_files.SHARED_MEMORY, job.tmpdir), self._root, job.began, job.uid
+            )
+            self.closed.prepare()
         self._large.prefetch()
         if self._protects:
             self._large.write_protect(mapped)
@@ -121,8 +133,9 @@ class TakenFiles:
             ]
             found = [r for r in found if r.path not in changes]
         self._evidence = file_evidence.capture_in_pause(
-            found, self._root, mapped, left, self._large, self._holding
+            found, self._root, mapped, left, self._large, self._holding, self._inputs
         )
+        self.closed.at_stop({record.path for record in found} | linked_files.written_paths(images))
 
     def capture(self, images: Path, job: RootProcessInfo, tree: Tree) -> dict[str, FileContents]:
         """Right after the pause, return the contents of the job's files that go into the snapshot, by the
@@ -132,7 +145,12 @@ class TakenFiles:
         self._add_log(images, job)
         with self._holding:
             self._evidence = file_evidence.capture_after_pause(
-                self._evidence, self._root, outputs=outputs, began=job.began, goes_on=self._goes_on
+                self._evidence,
+                self._root,
+                outputs=outputs,
+                began=job.began,
+                goes_on=self._goes_on,
+                inputs=self._inputs,
             )
         self._find_places(images, job, [member.pid for member in tree.living])
         self._locked = locked_files.locked_paths(images, self._evidence.records)
@@ -171,7 +189,7 @@ class TakenFiles:
         if self._changes:
             self.records += self._held
             found += self._changes.findings() + restorability.check_container_files(self._held)
-        return found + self._findings
+        return found + self._findings + self.closed.findings
 
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
@@ -182,7 +200,9 @@ class TakenFiles:
         A migration calls this instead of :meth:`capture` and :meth:`complete`.
         """
         self._add_log(images, job)
-        self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
+        self._evidence = file_evidence.complete_from_precopy(
+            earlier, self._evidence, self._root, self._inputs
+        )
         self.records = self._evidence.records
         self._find_places(images, job)
         return self._evidence.carried
@@ -195,9 +215,18 @@ class TakenFiles:
             return self._changes.metadata(r.path for r in self._held) | self._libraries
         return self._copies.metadata()
 
+    def own_files_metadata(self) -> dict[str, Any]:
+        """Return the fields of the tree's metadata about the job's closed files and its inputs' folders."""
+        found = {
+            closed_files.KEY: [record.to_json() for record in self.closed.records],
+            own_inputs.FOLDERS_KEY: [place.to_json() for place in self._input_folders],
+        }
+        return {key: listed for key, listed in found.items() if listed}
+
     def close(self) -> None:
         """End any background reading of the job's files."""
         self._holding.close()
+        self.closed.close()
         self._copies.close()
         if self._changes:
             self._changes.close()
@@ -212,6 +241,8 @@ class TakenFiles:
         self._findings += folders.findings
         needed += required_paths.from_images(images, self._root)
         self.places = required_paths.inspect_paths(needed, self._root, job.began, self._evidence.records)
+        if self._inputs:
+            self._input_folders = self._inputs.folders(self._evidence.records, self._root)
         self.folder_positions = folder_positions.to_metadata(images, self._root)
         if self._changes:
             self.places = [place for place in self.places if place.path not in self._changes]

@@ -210,9 +210,8 @@ class TreeTake:
         self._root_facts = describe.root_process_info(self.tree.root)
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
-        self._files.prepare(
-            self._images, {p for seen in self._mapping_info.values() for p in seen.files_written}
-        )
+        written = {path for seen in self._mapping_info.values() for path in seen.files_written}
+        self._files.prepare(self._images, written, self._root_facts)
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
@@ -377,6 +376,10 @@ class TreeTake:
             )
         unread = None if self._pages else self._keep_shadows()
         carried = self._files.capture(self._images, self._root_facts, self.tree)
+        # The running job may already have used up a file, and forgotten its name.
+        shadows = self._pages.pids if self._pages else {}
+        memories = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
+        carried = carried | self._files.closed.capture(memories)
         libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
@@ -420,7 +423,7 @@ class TreeTake:
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
         described[needs.KEY] = needs.from_images(self._images).to_json()
-        described |= self._files.folder_positions
+        described |= self._files.folder_positions | self._files.own_files_metadata()
         return described | self._files.metadata() | self._namespaces.metadata(self._images)
 
     def kill(self) -> None:

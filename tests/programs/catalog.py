@@ -24,10 +24,16 @@ class Program:
     """To wait for after the restore."""
     restore_refused: str = ""
     """For a documented limit that the take warns of: words of the restore's refusal."""
+    migrate_refused: str = ""
+    """For a documented limit: words of the migration's refusal."""
+    nodes: int = 1
+    run: tuple[str, ...] = ()
+    """Options of the start."""
 
     @property
     def how(self) -> str:
         take = "`take --stop`" if self.stop else "`take`"
+        take = f"`run {' '.join(self.run)}`, {take}" if self.run else take
         return f"{take}, `restore {' '.join(self.restore)}`" if self.restore else take
 
 
@@ -38,6 +44,7 @@ def _package(name: str) -> str:
 _WANDB = ("wandb", "trainings.py with_wandb", _package("wandb"), "logging a torch training, offline")
 _MLFLOW = ("MLflow", "trainings.py with_mlflow", _package("mlflow"), "logging a torch training to SQLite")
 _SKLEARN = ("scikit-learn", "batch.py scikit_learn", _package("scikit-learn"), "cross-validating, `n_jobs=2`")
+_STREAMING = "streaming a shard from outside, with [the guide's lines](../guides/programs.md#streamed-data)"
 
 PROGRAMS = (
     Program(*_WANDB, stop=True),
@@ -48,6 +55,15 @@ PROGRAMS = (
     Program(*_MLFLOW, restore_refused="belongs to a database"),
     Program("torch DataLoader", "trainings.py data_loader", _package("torch"),
             "feeding a training from 2 forkserver workers, new ones each epoch", steps=110),
+    Program("JAX", "distributed.py jax_training", _package("jax"), "training on two nodes, with gloo",
+            nodes=2, run=("--hide-gap", "jaxlib")),
+    Program("Ray", "distributed.py ray_actors", _package("ray"),
+            "calling actors on a second node, a new one every 15 steps", nodes=2,
+            restore=("--files", "rewind")),
+    Program("webdataset", "streaming.py with_webdataset", _package("webdataset"), _STREAMING,
+            migrate_refused="outside the job"),
+    Program("boto3", "streaming.py with_boto3", _package("boto3"), _STREAMING,
+            migrate_refused="outside the job"),
     Program(*_SKLEARN),
     Program("multiprocessing", "batch.py manager", "python -V",
             "a Pool that replaces its workers, updating a Manager's dict under a lock"),

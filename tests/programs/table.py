@@ -7,8 +7,9 @@ from pathlib import Path
 
 from tests.programs.catalog import PROGRAMS
 
-_HEAD = "| program | version | what it was doing | how taken | the take's findings | result |\n"
-_HEAD += "|---" * 6 + "|\n"
+_HEAD = "| program | version | what it was doing | how taken | the take's findings | restore |"
+_HEAD += " restore after 10 minutes | `migrate` |\n"
+_HEAD += "|---" * 8 + "|\n"
 
 
 @dataclass
@@ -19,6 +20,8 @@ class Row:
     how: str
     findings: str = "-"
     result: str = "**did not start**"
+    late: str = "-"
+    migrate: str = "-"
 
 
 def _split(page: Path) -> tuple[str, list[Row], str]:

@@ -30,11 +30,16 @@ _ENVIRONMENT = {
     "GOCACHE": f"{INSTALLED}/go-cache",
     "GOTOOLCHAIN": "local",
     "CGO_ENABLED": "0",
+    "AWS_EC2_METADATA_DISABLED": "true",
     "DO_NOT_TRACK": "true",
+    "RAY_USAGE_STATS_ENABLED": "0",
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "WANDB_ERROR_REPORTING": "false",
     "WANDB_MODE": "offline",
 }
+_KEPT = ("NODE_RANK", "MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME", "LD_PRELOAD", "CWSNAP_HIDE_GAP")
+_ONLY_OURS = f"""exec env -i {" ".join(f'{name}="${name}"' for name in _KEPT)} "$@\""""
+"""A shell script that drops the environment of the test, but not what `run` has added."""
 
 
 def version_of(program: Program) -> str:
@@ -50,13 +55,13 @@ def _born(path: Path) -> int:
 
 
 class Trial:
-    """One run of a program. It has a node to itself; jobs/steps.py says what it prints."""
+    """One run of a program. It has its nodes to itself; jobs/steps.py says what it prints."""
 
-    def __init__(self, engine: Engine, lab: Lab, name: str, node: str) -> None:
-        self.engine, self.lab, self.name, self.node = engine, lab, name, node
+    def __init__(self, engine: Engine, lab: Lab, name: str, nodes: list[str]) -> None:
+        self.engine, self.lab, self.name, self.nodes = engine, lab, name, nodes
         self.folder = engine.folder / name
         # Temporary folders of its own: the only way to tell its closed files from other people's.
-        self.temporary = Path(f"/tmp/{engine.folder.name}-{name}")
+        self.temporary = Path(f"/tmp/{engine.folder.name[-8:]}-{name}")  # Ray's socket paths must fit
         self.joblib = _SHM / self.temporary.name
         self._local: set[Path] = set()
         self.folder.mkdir()
@@ -64,20 +69,21 @@ class Trial:
             folder.mkdir()
             folder.chmod(0o1777)
 
-    def start(self, program: Program) -> None:
+    def start(self, program: Program, store: str) -> None:
         own = {"HOME": self.folder, "TMPDIR": self.temporary, "TMUX_TMPDIR": self.temporary}
-        own["JOBLIB_TEMP_FOLDER"] = self.joblib
+        own |= {"JOBLIB_TEMP_FOLDER": self.joblib, "STORE": store}
         variables = [f"{name}={value}" for name, value in (_ENVIRONMENT | own).items()]
         script, argument = program.job.split()
-        options = ["--nodes", self.node]
+        options = ["--nodes", ",".join(self.nodes), *program.run]
         if program.user:
             shutil.chown(self.folder, program.user)
             options += ["--user", program.user]
-        command = ["env", "-i", *variables, "python", JOBS / script, argument]
+        command = ["sh", "-c", _ONLY_OURS, "sh", *variables, "python", JOBS / script, argument]
         self.engine.job(self.name, command, *options, cwd=self.folder)
 
     def log(self) -> str:
         logs = sorted(self.lab.folder.glob(f"nodes/*/trees/*/jobs/{self.name}/*/output.log"))
+        # The tests give a job ever later nodes, so this is the order of time.
         return "".join(path.read_text(errors="replace") for path in logs)
 
     def results(self) -> list[tuple[int, str]]:
@@ -89,7 +95,8 @@ class Trial:
         def reached() -> bool:
             assert any(map(alive, inits)), "the job has ended"
             if made := len(self.results()):
-                self._note_local_files(inits[0])
+                for init in inits:
+                    self._note_local_files(init)
             time.sleep(0.3)  # looking costs more than most of the jobs do
             return made >= goal
 
@@ -123,15 +130,17 @@ class Trial:
         assert not os.listdir(self.temporary)
 
     def clean_up(self) -> None:
-        print(f"== {self.name} on {self.node}", *self.log().splitlines()[-40:], sep="\n")
+        print(f"== {self.name} on {self.nodes}", *self.log().splitlines()[-40:], sep="\n")
         self.kill()
         self.wait_end()
+
+    def remove(self) -> None:
         self.remove_local_files()
         self.temporary.rmdir()
         self.joblib.rmdir()
 
     def _inits(self) -> list[int]:
-        names = [node.namespace for node in self.lab.plan.members if node.name == self.node]
+        names = [node.namespace for node in self.lab.plan.members if node.name in self.nodes]
         return [pid for pid, comm in namespaces.processes(names).items() if comm == "cw-init"]
 
     def _note_local_files(self, init: int) -> None:

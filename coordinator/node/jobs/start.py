@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
@@ -58,6 +59,8 @@ class StartRequest:
     """Names or patterns of environment variables that the job inherits although they may hold the store's
     credentials.
     """
+    hide_gap: str = ""
+    """The libraries whose wall clock leaves out the time before a restore, separated by commas."""
     lease: timedelta | None = None
     """How long the job's lease lasts without a renewal; for jobs on nodes of a cluster only."""
     findings: Sequence[Finding] = ()
@@ -184,6 +187,9 @@ def start_tree(
         command = [program("cw-ranks"), *ranks, "--", *command]
     if request.gpu or WANTS_LIBRARIES in environment:
         environment = with_libraries(environment)
+    if request.hide_gap:
+        environment = {**environment, wall_clock.VARIABLE: request.hide_gap}
+    environment = wall_clock.with_library(environment)
     if wants_same_step(request.labels):
         environment = with_hook(environment)
     user = None if request.user is None else find_user(request.user)

@@ -22,10 +22,10 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.library_builds import (
     BUILDS,
     CURRENT,
-    LIBRARIES,
     MAX_BUILD_BYTES,
     MAX_BUILDS_PER_OWNER,
     NAME,
+    STORED_LIBRARIES,
     LibraryBuilds,
     build_name,
 )
@@ -64,7 +64,7 @@ def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str,
     folder and file name.
     """
     split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
-    return [(record, folder, name) for record, folder, name in split if name in LIBRARIES]
+    return [(record, folder, name) for record, folder, name in split if name in STORED_LIBRARIES]
 
 
 def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
@@ -77,7 +77,10 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
             case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)} if (
                 re.fullmatch(NAME, name)
                 and sizes
-                and all(file in LIBRARIES and type(size) is int and size > 0 for file, size in sizes.items())
+                and all(
+                    file in STORED_LIBRARIES and type(size) is int and size > 0
+                    for file, size in sizes.items()
+                )
                 and sum(sizes.values()) <= MAX_BUILD_BYTES
             ):
                 return StoredBuild(folder, name, sizes)
@@ -107,7 +110,7 @@ def take(
 
 def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
     files, left = {}, MAX_BUILD_BYTES
-    for name in LIBRARIES:
+    for name in STORED_LIBRARIES:
         with suppress(OSError), open_path(f"{folder}/{name}", root) as file:
             if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= left:
                 left -= file.stat.st_size

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.files import databases, locked_files
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of, temporary_kind
-from cw_snapshot.snapshot.files.library_builds import LIBRARIES
+from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, is_volatile, primary_record
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
@@ -233,7 +233,7 @@ def _in_container(decision: FileDecision, now: CurrentFile) -> FileDecision:
         return FileDecision(record, FileAction.APPEND, "every container has its own")
     if record.is_own_binary and decision.creates:  # nothing of a container goes into the state directory
         return FileDecision(record, FileAction.REFUSE, "it is missing in this container, or is another build")
-    if decision.act is FileAction.REFUSE and Path(record.path).name in LIBRARIES:
+    if decision.act is FileAction.REFUSE and Path(record.path).name in STORED_LIBRARIES:
         fix = "the standby folder needs it from the node that ran the job, see docs/guides/upgrading.md"
         return replace(decision, why=f"{decision.why}; {fix}")
     if decision.act is FileAction.REFUSE and is_driver_file(record.path):

@@ -83,6 +83,11 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
     return decisions
 
 
+def to_create(place: RequiredPath) -> FileDecision:
+    """Return the decision to recreate a missing folder that is known to be the job's."""
+    return FileDecision(_as_file(place), FileAction.CREATE, "it is gone")
+
+
 def _as_file(place: RequiredPath) -> FileRecord:
     """Wrap a folder, FIFO or socket path that criu needs in a file record, so that it is reported and refused
     together with the files.

@@ -36,6 +36,7 @@ from cw_snapshot.snapshot.files.records import (
 )
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
+from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 
@@ -52,8 +53,8 @@ _VOLATILE_TOTAL_BYTES = 64 << 20
 enough for unpacked libraries and compiled kernels; data sets stay out.
 """
 _HELD_FILES = 256
-"""How many of the job's files in /tmp, /run and /dev/shm a take opens in the pause, so that it can copy them
-afterwards even if the job deletes them. The newest are chosen, since the job is most likely to delete those.
+"""How many of the files that are copied after the pause a take opens in the pause, so that it can copy them
+even if the job deletes them. The newest are chosen, since the job is most likely to delete those.
 """
 _READ_BYTES = 1 << 20
 
@@ -119,18 +120,18 @@ class CapturedFiles:
     """
 
 
-def copied_after_pause(records: Iterable[FileRecord]) -> list[FileRecord]:
-    """Choose the files in /tmp, /run and /dev/shm to copy after the pause. The newest come first, since the
-    job has probably made those itself.
+def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None = None) -> list[FileRecord]:
+    """Choose the files to copy after the pause: the job's own inputs, and those in /tmp, /run and /dev/shm.
+    The newest come first, since the job has probably made those itself.
     """
     wanted = [
         r
         for r in primary_records(records)
         if (is_volatile(r.path) or r.is_own_binary) and not r.carried and r.mtime_is_reliable
     ]
-    return copy_selection.within_budget(
-        sorted(wanted, key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES
-    )
+    wanted.sort(key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns))
+    volatile = copy_selection.within_budget(wanted, _VOLATILE_TOTAL_BYTES)
+    return (inputs.to_copy(r for r in records if not r.is_own_binary) if inputs else []) + volatile
 
 
 def _unlimited() -> timedelta:
@@ -144,6 +145,7 @@ def capture_in_pause(
     left: Callable[[], timedelta] = _unlimited,
     large: LargeFiles | None = None,
     holding: ExitStack | None = None,
+    inputs: OwnInputs | None = None,
 ) -> CapturedFiles:
     """Inspect the job's files while it is stopped, and copy those that it could change once it resumes.
 
@@ -175,7 +177,7 @@ def capture_in_pause(
         if protected and mtimes.is_past(record.mtime_ns, now):
             _update(groups, record, settled=True)
     if holding is not None:
-        for record in copied_after_pause(_inspected(groups))[:_HELD_FILES]:
+        for record in copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]:
             with suppress(OSError), open_path(record.path, root) as file:
                 holding.callback(os.close, fd := os.dup(file.fd))
                 captured.held[record.path] = Path(f"/proc/self/fd/{fd}")
@@ -225,6 +227,7 @@ def capture_after_pause(
     outputs: Collection[str] = (),
     began: float = 0.0,
     goes_on: bool = True,
+    inputs: OwnInputs | None = None,
 ) -> CapturedFiles:
     """Copy or hash the files that the job is likely to delete, rename or extend soon. Call it right after the
     pause.
@@ -243,7 +246,7 @@ def capture_after_pause(
                 raise SharedFileMissedError(path=path)
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
                 _update(groups, record, settled=True)
-    _copy_volatile(groups, root, carried, captured.held)
+    _copy_vanishing(groups, root, carried, captured.held, inputs)
     growing = []
     for record in (
         r for r in primary_records(_flatten(groups)) if r.writable and not (r.mapped or r.carried)
@@ -261,13 +264,14 @@ def capture_after_pause(
     return CapturedFiles(_flatten(groups), carried)
 
 
-def _copy_volatile(
+def _copy_vanishing(
     groups: dict[str, list[FileRecord]],
     root: Root,
     carried: dict[str, FileContents],
     held: Mapping[str, Path],
+    inputs: OwnInputs | None,
 ) -> None:
-    for record in copied_after_pause(_flatten(groups)):
+    for record in copied_after_pause(_flatten(groups), inputs):
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
             if _unchanged(record, path):
@@ -277,11 +281,11 @@ def _copy_volatile(
 
 
 def complete_from_precopy(
-    earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root
+    earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root, inputs: OwnInputs | None = None
 ) -> CapturedFiles:
     """Complete the records of a job's files in a migration's pause, where there is no time to hash. An
     unchanged read-only file keeps the record, with its hash, that was made during the pre-copy. Of the other
-    files, those in /tmp, /run and /dev/shm are copied.
+    files, the job's own inputs and those in /tmp, /run and /dev/shm are copied.
 
     :param earlier: the records of the job's files that were made during the pre-copy.
     """
@@ -293,7 +297,7 @@ def complete_from_precopy(
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
             groups[path] = group if now.ino else _with_current_stat(group, root)
-    _copy_volatile(groups, root, carried, captured.held)
+    _copy_vanishing(groups, root, carried, captured.held, inputs)
     return CapturedFiles(same + _flatten(groups), carried)
 
 

@@ -1,6 +1,6 @@
-"""Searches a running job's memory for the random names of temporary folders.
+"""Searches a running job's memory for the random names of temporary files and folders.
 
-Nothing else distinguishes the job's temporary folders from those of its user's other jobs.
+Nothing else distinguishes the job's own from those of its user's other jobs.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from contextlib import suppress
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 
-_BUDGET_BYTES = 1 << 30
+BUDGET_BYTES = 1 << 30
 """The limit on the work of searching a job's memory for the names of temporary folders, counted as bytes
-searched times the number of names. This much takes about half a second.
+searched times the number of searches in them. This much takes about half a second.
 """
+_PREFIX_BYTES = 6
+"""Names that begin alike for this long are looked for only where that beginning occurs."""
 _PIECE_BYTES = 1 << 20
 _SCAN_BYTES = 1 << 30
 """How many bytes of a process's address space are looked up in /proc/PID/pagemap at a time, to find the pages
@@ -29,7 +31,7 @@ _NAME_MAX = 255
 
 
 def search(
-    pids: Collection[int], names: Collection[str], budget: int = _BUDGET_BYTES
+    pids: Collection[int], names: Collection[str], budget: int = BUDGET_BYTES
 ) -> tuple[set[str], bool]:
     """Search the private memory of these processes for `names`, the names of temporary folders. Returns those
     that occur, and whether the search was complete; it stops when `budget` is spent.
@@ -44,15 +46,24 @@ def search(
     for size, pid, start in sorted(mappings):
         try:
             for cost, piece in _pieces(pid, start, start + size):
-                if (budget := budget - cost * len(wanted)) < 0:
+                prefixes = {name[:_PREFIX_BYTES] for name in wanted}
+                if (budget := budget - cost * len(prefixes)) < 0:
                     return found, False
-                here = {name for name in wanted if name in piece}
+                here = {name for prefix in prefixes for name in _beginning_with(prefix, wanted, piece)}
                 found.update(map(os.fsdecode, here))
                 if not (wanted := wanted - here):
                     return found, True
         except (OSError, procfs.ProcessGoneError):  # the job is running, and may unmap memory or exit
             complete = False
     return found, complete
+
+
+def _beginning_with(prefix: bytes, names: Collection[bytes], piece: bytes) -> list[bytes]:
+    """Return those of the names with this prefix that occur in a piece of memory."""
+    if (first := piece.find(prefix)) < 0:
+        return []
+    end = piece.rfind(prefix) + _NAME_MAX
+    return [name for name in names if name.startswith(prefix) and piece.find(name, first, end) >= 0]
 
 
 def _pieces(pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:

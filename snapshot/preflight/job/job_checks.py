@@ -38,6 +38,7 @@ from cw_snapshot.snapshot.preflight.job import (
     short_transfers,
     socket_findings,
     waiting_init,
+    wall_clock_findings,
 )
 from cw_snapshot.snapshot.runtimes.container import Container
 
@@ -98,6 +99,7 @@ def check_job(
     findings += socket_findings.confirmed_findings(tree, facts)
     findings += outside_writers.findings(facts)
     findings += terminals.findings(facts)
+    findings += wall_clock_findings.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
     return sorted(findings, key=lambda f: -f.severity)
 

@@ -20,7 +20,7 @@ OLDER = {name: value for name, value in NEWER.items() if name != "connects_early
 def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
-    caller.request.stay = caller.request.spare = False
+    caller.request.stay = caller.request.spare = caller.request.hide_gap = False
     for name in ("findings_of", "ClusterJob", "_leased_start"):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)

@@ -1,0 +1,65 @@
+"""Preflight check for runtimes whose watchdog reads the wall clock, and ends a job that is restored late."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+
+
+class _Runtime(NamedTuple):
+    name: str
+    library: str
+    """The value of --hide-gap."""
+    sign: re.Pattern[str]
+    """Matches something else that such a process has open, as /proc names it."""
+    limit: str
+    setting: str
+
+
+_RUNTIMES = (
+    # JAX in a single process has no heartbeats, and no socket.
+    _Runtime("JAX", "jaxlib", re.compile(r"^socket:"), "100 s", "heartbeat_timeout_seconds"),
+    _Runtime("Spark", "jvm", re.compile(r"/spark-core[^/]*\.jar$"), "120 s", "spark.network.timeout"),
+)
+
+
+def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
+    """Yield a warning for each process of such a runtime that was started without `--hide-gap` for it."""
+    for one in facts:
+        mapped = {mapping.name for mapping in one.mappings}
+        for runtime in _RUNTIMES:
+            code = [path for path in mapped if runtime.library in path]
+            code = [path for path in code if wall_clock.is_named(path, [runtime.library])]
+            if not (code and any(runtime.sign.search(name) for name in one.files)):
+                continue
+            has_library = any(f"/{wall_clock.LIBRARY}" in path for path in mapped)
+            names = _hidden_from(one.member.pid) if has_library else []
+            if not all(wall_clock.is_named(path, names) for path in code):
+                yield _finding(runtime, one.who)
+
+
+def _finding(runtime: _Runtime, who: str) -> Finding:
+    return Finding(
+        "wall-clock",
+        Severity.WARNING,
+        f"{runtime.name} reads the wall clock for its heartbeats: by default it ends the job if the restore "
+        f"comes more than {runtime.limit} after the take",
+        who,
+        f"start the job with `--hide-gap {runtime.library}`, or raise `{runtime.setting}` above any wait",
+    )
+
+
+def _hidden_from(pid: int) -> list[str]:
+    prefix = f"{wall_clock.VARIABLE}="
+    with suppress(OSError):
+        for variable in (procfs.PROC / f"{pid}/environ").read_text(errors="replace").split("\0"):
+            if variable.startswith(prefix):
+                return variable.removeprefix(prefix).split(",")
+    return []

@@ -1,0 +1,56 @@
+"""`--hide-gap`: starts a job so that chosen libraries don't see the time between a snapshot and its restore
+(docs/internals/wall-clock.md).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path, PurePosixPath
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot import native
+
+VARIABLE = "CWSNAP_HIDE_GAP"
+"""The variable with the libraries' names, separated by commas. A node that finds it preloads our library."""
+LIBRARY = "libcwclock.so"
+_NAMES = re.compile(r"[\w.+-]{1,60}(,[\w.+-]{1,60}){0,15}", re.ASCII)
+
+
+def parse_names(text: str) -> str:
+    """Return the value of `--hide-gap` as the variable has it.
+
+    :raises UsageError: it is no list of names.
+    """
+    if not _NAMES.fullmatch(names := ",".join(name.strip() for name in text.split(","))):
+        raise UsageError(what=f"--hide-gap takes up to 16 names, such as jaxlib or jvm,python; not {text!r}")
+    return names
+
+
+def is_named(path: str, names: Iterable[str]) -> bool:
+    """Return whether one of the names means this file, by the rule of criu_cow_c/clock/callers.c."""
+    file = PurePosixPath(path)
+    return any(
+        file.name.startswith((name, f"lib{name}")) or file.parent.name == name for name in names if name
+    )
+
+
+def installed_library() -> Path:
+    return native.native_dir().absolute() / LIBRARY
+
+
+def with_library(environment: Mapping[str, str], library: Path | None = None) -> dict[str, str]:
+    """Return a job's environment, changed to preload our library if the variable asks for that.
+
+    :param library: where the job sees a copy, in a container.
+    :raises UsageError: the library can't be preloaded.
+    """
+    if not environment.get(VARIABLE):
+        return dict(environment)
+    library = library or installed_library()
+    if {" ", ":"} & set(str(library)):  # ld.so(8): they separate entries, and can't be escaped
+        raise UsageError(what=f"--hide-gap can't preload {library}: its path has a space or colon")
+    theirs = environment.get("LD_PRELOAD", "").replace(":", " ").split()
+    # Last, because a sanitizer must come first. A job that a job starts must not get two of ours.
+    preloads = [*(one for one in theirs if not one.endswith(f"/{LIBRARY}")), str(library)]
+    return {**environment, "LD_PRELOAD": ":".join(preloads)}
