@@ -30,7 +30,8 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     reader, name = TreeReader(repository, ref), manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
     files = {name for name, stream in reader.streams.items() if stream.size is not None}
-    carried = {file.get("carried", "") for file in reader.metadata["files"]} - {""}
+    records = [*reader.metadata["files"], *reader.metadata.get("closed_files", ())]
+    carried = {file.get("carried", "") for file in records} - {""}
     carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
     carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):

@@ -27,7 +27,7 @@ static const char help[] =
 	"                     loses none of them then.\n"
 	"  --require-proof    Wait until a silent node that may run the job is marked as off or fenced.\n"
 	"                     Without it, such a node counts as dead after 15s.\n"
-	"  --lease TIME       As --require-proof, but the end of the job's lease is proof too. A container\n"
+	"  --lease TIME       As --require-proof, but the end of the job's lease is proof too. A job\n"
 	"                     that can't renew the lease for this long is killed. Not in pods.\n"
 	"  --label KEY=VALUE  A label for policies; may be repeated.\n"
 	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"

@@ -157,15 +157,15 @@ _RANGES = [
     flocked(fcntl.LOCK_EX, harmless=True),
 ]
 CHANGES: dict[str, list[Change]] = {
-    "read_file": [gone, replaced, copied, leased(fcntl.F_WRLCK), leased(fcntl.F_RDLCK, harmless=True)],
+    "read_file": [deleted, replaced, copied, leased(fcntl.F_WRLCK), leased(fcntl.F_RDLCK, harmless=True)],
     "written_file": [deleted, replaced, copied, leased(fcntl.F_RDLCK)],
     "mapped_file": [deleted, replaced],
-    "privately_mapped_file": [gone, replaced, copied],
+    "privately_mapped_file": [deleted, replaced, copied],
     "deleted_file": [deleted, replaced],
     "nameless_file": [deleted, replaced],
     "folder": [gone, replaced],
     "deleted_folder": [deleted, replaced],
-    "path_only": [gone, copied],
+    "path_only": [deleted, copied],
     "link": [gone, replaced],
     "device": [gone, replaced],
     "cgroup_file": [other_group],
@@ -186,7 +186,7 @@ CHANGES: dict[str, list[Change]] = {
     "udp": [port_taken, address_gone],
     "on_interface": [interface_gone],
     "packet": [interface_gone],
-    "unix_pair": [gone],
+    "unix_pair": [deleted],
     "unix_listener": [gone, replaced],
     "abstract_listener": [name_taken],
 }

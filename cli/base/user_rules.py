@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 ALLOWED = {
-    "run": "--job-id --label --nproc-per-node --pass-env --gpu --allow-io-uring --wait",
+    "run": "--job-id --label --nproc-per-node --pass-env --gpu --hide-gap --allow-io-uring --wait",
     "take": "--stop --name --plan --gpu --max-pause --carry-size --compression",
     "restore": "--files --plan",
     "stop": "--kill-after",

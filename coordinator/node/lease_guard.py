@@ -5,7 +5,7 @@ It sends the tree no signal. It traces cw-init with PTRACE_O_EXITKILL, so the ke
 guard dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't
 aim at cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
 
-In a container it traces the container's pid 1, which may outlive the tree. It detaches when the tree ends.
+For a tree without a cw-init it traces the container's pid 1, and detaches when the tree ends.
 
 This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
 because an upgrade may replace the files while the guard runs.

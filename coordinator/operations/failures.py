@@ -110,7 +110,7 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
         evidence += [f"{node}: {why}" for node, why in left.items()]
         return RestoreInDoubtError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
     for error in done.errors.values():
-        if error.code == "container-too-small":
+        if error.code in ("container-too-small", "not-guarded"):  # an older snapshot would fail alike
             return error
     fix = worst.fix if worst is not None and worst.fix else "restore again."
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)

@@ -46,7 +46,7 @@ _KEYS_AND_STATE = {
     "state-damaged",
 }
 _NOT_THE_SNAPSHOTS_FAULT = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small", "start-refused"}
-_NOT_THE_SNAPSHOTS_FAULT |= {"no-majority", "lease-held"}
+_NOT_THE_SNAPSHOTS_FAULT |= {"no-majority", "lease-held", "not-guarded"}
 """Error codes for which the snapshot is not at fault: a newer cw-snapshot, a healthy disk, the right key,
 more memory or a repaired node can restore it. Falling back to an older snapshot would throw away work.
 """

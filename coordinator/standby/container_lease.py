@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -96,7 +97,9 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
         try:
             yield
         except CwError:
-            leases.withdraw(quorum, lease)
+            # Other containers may have started. Then the earlier lease must not become the newest again.
+            if caller.alone:
+                leases.withdraw(quorum, lease)
             raise
         if _start_guards(caller, quorum, lease, job) and not caller.alone:
             with suppress(CwError, OSError):  # the job runs
@@ -104,12 +107,18 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
 
 
 def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: ClusterJob) -> bool:
-    """Return whether all trees have got their guards. If not, the job runs on, and `ps` warns."""
+    """Return whether all trees have got their guards. If not, the job runs on, and `ps` warns.
+
+    :raises LeaseHeldError: a rival has the lease, and our tree was killed.
+    """
     deadline = time.monotonic() + _GUARD_PATIENCE.total_seconds()
     while (own := caller.own_tree()) and own.runs:
         try:
             leases.start_guards(quorum, lease, job, new=False, for_standby=True)
             return True
+        except leases.LeaseHeldError:  # another container has begun at the same time, and has won
+            stop(caller.store, caller.job, timedelta())
+            raise
         except CwError as error:
             if time.monotonic() > deadline:
                 what = "it runs without its lease, so a silent node needs another proof of death"

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cache.agent_cache import AgentCache
@@ -54,6 +55,7 @@ from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
+from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
@@ -104,8 +106,9 @@ def handle_begin(caller: StandbyClient) -> None:
 
             caller.standbys.mark_staying(caller.key, caller.request.trees)
             watching.enter_context(watch_for_loss(caller))
-        if caller.stayed:  # so that it outlasts a restore that is cut off
-            arrival.expect()
+        if caller.stayed:
+            arrival.expect()  # so that it outlasts a restore that is cut off
+            remembered.forget(caller.peer.pid)  # the next tree would inherit the addresses of the last
         wait(caller, arrival, deadline)
     caller.afterwards()
 
@@ -208,9 +211,8 @@ class _Attempts:
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
-                used, owner = self._rolls_back or bool(caller.stayed), caller.container.owner
-                with assuming_dead(caller.settings.state_dir, caller.job, owner, self._unproven):
-                    _resume_or_start(caller, standbys, spares, silent, used=used)
+                used = self._rolls_back or bool(caller.stayed)
+                _resume_or_start(caller, standbys, spares, silent, used=used, unproven=self._unproven)
                 return True
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
@@ -369,7 +371,16 @@ def _resume_or_start(
     silent: Sequence[str],
     *,
     used: bool,
+    unproven: Sequence[str] = (),
 ) -> None:
+    """Restore the job, or else start it from the beginning.
+
+    :param silent: the nodes that count as dead; `unproven` has those for which silence is the only reason.
+    """
+    # Only around the last step. A container that is stopped while it looks for snapshots has replaced nobody.
+    replacing = partial(
+        assuming_dead, caller.settings.state_dir, caller.job, caller.container.owner, unproven
+    )
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
@@ -387,10 +398,11 @@ def _resume_or_start(
         replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
         request = replace(request, least_incarnation=least)
         if caller.alone:
-            with _leased_start(caller, _single_container(caller), silent):
+            with _leased_start(caller, _single_container(caller), silent), replacing():
                 report = restore(request, site, repository, NoProgress())
         else:
-            report = restore(replace(request, lease=caller.request.lease), site, repository, NoProgress())
+            with replacing():
+                report = restore(replace(request, lease=caller.request.lease), site, repository, NoProgress())
         if replay:
             caller.afterwards = replay.lead
         for line in report.notes:
@@ -411,7 +423,7 @@ def _resume_or_start(
     elif done.failed:
         raise ContainerTaintedError(job=job)
     elif caller.alone:
-        with _leased_start(caller, _single_container(caller), silent):
+        with _leased_start(caller, _single_container(caller), silent), replacing():
             _start(caller, done.why, 0, early=True, hook=False)
     else:
         incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
@@ -428,7 +440,7 @@ def _resume_or_start(
             owner=own.owner,
             start_findings=kept,
         )
-        with caller.records.cluster.lock(job), _leased_start(caller, record, silent):
+        with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
             caller.records.cluster.save(record)
             early = all(one.connects_early for one in standbys)
             _send_decision(

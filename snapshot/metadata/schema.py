@@ -134,6 +134,8 @@ _TREE: Shape = {
         }
     ],
     "files": [_FILE],
+    "closed_files?": [_FILE],
+    "input_folders?": [_PLACE],
     "locked_files?": [_text],
     "directories": [_path],
     "places?": [_PLACE],

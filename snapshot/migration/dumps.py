@@ -27,9 +27,6 @@ from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 
-_SEARCH_IN_PAUSE_BYTES = 128 << 20
-"""How much memory is searched in the pause for the names of new files in /dev/shm and TMPDIR: about 60 ms."""
-
 
 class _MigrationDump(TreeTake):
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
@@ -106,10 +103,8 @@ class PreCopyDump(_MigrationDump):
             name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
         }
         copies |= {f"first/{name}": data for name, data in carried.items()}
-        metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
-        # This only rules out other jobs' files before the pause. The job's own will have changed by then.
-        self._files.closed.capture([member.pid for member in self.tree.living])
-        return ImageBundle(metadata, needed, copies)
+        self._files.closed.rule_out_others([member.pid for member in self.tree.living])
+        return ImageBundle(self._describe(self.records) | self._files.metadata(), needed, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -185,7 +180,7 @@ class FinalDump(_MigrationDump):
             self._files.is_own_folder = first._files.is_own_folder
             carried, stored = self._files.capture_changes(first.records, self._images, self._root_facts), {}
         pids = [member.pid for member in self.tree.living]
-        carried = carried | self._files.closed.capture(pids, _SEARCH_IN_PAUSE_BYTES)
+        carried = carried | self._files.closed.capture(pids, in_pause=True)
         self.notes += [*self._files.closed.findings, *repairs.after_pause(self._images)]
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None

@@ -23,7 +23,6 @@ from cw_snapshot.snapshot.files.restore.comparison import decide_all
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, add_digests, copied_after_pause
 from cw_snapshot.snapshot.files.take.large_files import writable_files
-from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
@@ -34,9 +33,7 @@ _LATER = "in the pause"
 """Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""
 
 
-def describe(
-    processes: Sequence[ProcessInfo], root: Root, sent: Collection[str] = (), inputs: OwnInputs | None = None
-) -> list[FileRecord]:
+def describe(processes: Sequence[ProcessInfo], root: Root, sent: Collection[str] = ()) -> list[FileRecord]:
     """Return a record, with a build-id or a hash, of each regular file that the processes have open or mapped
     for reading only.
 
@@ -52,7 +49,7 @@ def describe(
             record = with_stat(FileRecord(len(found), path, os.O_RDONLY, 0, 0, 0), file.stat)
             if stat.S_ISREG(record.mode):
                 found.append(replace(record, build_id=build_id(file.path)))
-    copied = {record.path for record in copied_after_pause(found, inputs)}
+    copied = {record.path for record in copied_after_pause(found)}
     return [
         replace(record, carried=_LATER) if record.path in copied else record
         for record in add_digests(CapturedFiles(found, {}), root)
@@ -66,8 +63,7 @@ def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
         records = [replace(record, path=moved.get(record.path, record.path)) for record in records]
     what = "a file that the job reads is missing or different on the destination"
     for decision in decide_all(records, FilePolicy.REWIND, root=root):
-        is_sent = decision.record.carried and not decision.inode  # the pause decides about its folder
-        if decision.act is FileAction.REFUSE and not is_sent:
+        if decision.act is FileAction.REFUSE:
             evidence = f"{decision.record.path}: {decision.why}"
             code = "file-differs" if decision.inode else "file-missing"
             fix = "copy it there with its times (`rsync -a`)"

@@ -14,7 +14,6 @@ from typing import Any
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, is_volatile
-from cw_snapshot.snapshot.files.take.own_inputs import MIGRATION_BYTES, OwnInputs
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.kernel import cgroups, procfs
@@ -25,7 +24,7 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.take import predicted_copies
 from cw_snapshot.snapshot.metadata import platform_info
-from cw_snapshot.snapshot.metadata.describe import live_sockets, root_process_info
+from cw_snapshot.snapshot.metadata.describe import live_sockets
 from cw_snapshot.snapshot.migration import read_files
 from cw_snapshot.snapshot.migration.target_files import may_be_shared
 from cw_snapshot.snapshot.network import bound_ports
@@ -58,9 +57,7 @@ def describe_tree(
     mapped = {m.name for one in facts for m in one.mappings if m.private and _must_exist_on_target(m.name)}
     copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
     folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
-    about = root_process_info(tree.root)
-    inputs = OwnInputs(about.uid, about.began, MIGRATION_BYTES)
-    read = read_files.describe(facts, files_below, {c.path for c in copies}, inputs) if files_below else []
+    read = read_files.describe(facts, files_below, {c.path for c in copies}) if files_below else []
     mapped = (mapped - {c.path for c in copies} - {record.path for record in read}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
     sockets = [

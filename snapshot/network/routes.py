@@ -6,10 +6,11 @@ import fcntl
 import logging
 import os
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
@@ -21,6 +22,7 @@ from cw_snapshot.snapshot.network.translation.remembered import (
     UnavailableError,
     entries_for,
     limits_note,
+    usable_targets,
 )
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges, RouteRecord
@@ -120,14 +122,15 @@ class TreeRoutes:
             # fence would clash with a stale NAT entry. So its entry goes first.
             direct = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
             _forget([*map(Flow._make, routes["own"]), *direct])
-            after = switched(before, routes)
+            targets = _targets(routes)
+            after = switched(before, routes | {"redirects": _redirects_of(targets)})
             _store(folder, after)
             # Until its translation was installed, only this entry kept a redirected connection's packets from
             # going to the address that was dialled.
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
-            all_tcp = not self._switch_remembered(routes)
+            all_tcp = not self._switch_remembered(targets, routes)
             if routes["former"] is not None:
                 old_addresses.install(old_addresses.table_name(self.job), routes["former"], all_tcp=all_tcp)
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
@@ -138,10 +141,9 @@ class TreeRoutes:
                     routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
                 )
 
-    def _switch_remembered(self, routes: RouteChanges) -> bool:
+    def _switch_remembered(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
         """Lead the tree's own calls for earlier addresses to the present ones. Return whether that works."""
-        targets = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
-        entries = entries_for(targets | (routes["former"] or {}), routes["moves"], set(routes["here"]))
+        entries = entries_for(targets, routes["moves"], set(routes["here"]))
         try:
             self._remembered = self._remembered or TreeAddresses(self._top)
             self._remembered.update(entries, keep_bound=True)
@@ -171,6 +173,17 @@ class TreeRoutes:
             elif folder.exists():
                 with _locked(folder):
                     _store(folder, replace(route_records.read(folder), fenced=()))
+
+
+def _targets(routes: RouteChanges) -> dict[str, str]:
+    """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
+    ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
+    return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
+
+
+def _redirects_of(targets: Mapping[str, str]) -> list[list[Any]]:
+    ports = ((target.split(), to) for target, to in targets.items() if " " in target)
+    return [[kind, address, int(port), to] for (kind, address, port), to in ports]
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:

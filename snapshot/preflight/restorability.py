@@ -60,9 +60,10 @@ _WARNINGS = {
         "if the job needs them, keep them on a shared file system or copy them before a restore",
     ),
     "own-inputs": (
-        "the job reads a checkpoint, or a file that it has made or fetched, which is too large to store: a "
+        "the job reads a checkpoint, or a file that it has made or fetched, that the snapshot lacks: a "
         "restore needs it at this path",
-        "if the job will delete it, use smaller shards, or load the checkpoint without mmap",
+        "a take stores 512 MiB of such files. If the job will delete it, use smaller shards, or load the "
+        "checkpoint without mmap",
     ),
     "database": (
         "the job has a database open: a restore is refused once the database has changed",

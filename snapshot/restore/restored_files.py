@@ -72,8 +72,8 @@ class RestoredFiles:
         self.decisions: list[FileDecision] = []
         self.place_decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
-        """The warnings that :meth:`plan` has found about restoring the files that the job's container had
-        written.
+        """The warnings that :meth:`plan` has found about restoring the job's closed files, and those that its
+        container had written.
         """
 
     def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[FileDecision]:
@@ -117,8 +117,12 @@ class RestoredFiles:
         access = self._access
         found = self._old.substitute_copies(found) if self._root == ROOT else found
         found, self._input_folders = own_files.with_input_folders(found, self._metadata, self._root)
-        found += own_files.closed(self._metadata, self._root)
         self.decisions = access.refuse_denied(found, self._redirect_to, only_changes=only_changes)
+        for closed in access.refuse_denied(own_files.closed(self._metadata, self._root)):
+            if closed.act is FileAction.REFUSE:
+                self.findings.append(own_files.left_out(closed))
+            else:
+                self.decisions.append(closed)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         places += map(missing_paths.to_create, self._input_folders)
         self.place_decisions = access.refuse_denied(places, only_changes=True)

@@ -54,7 +54,7 @@ class TakenFiles:
         self._goes_on = goes_on
         self._large = LargeFiles(root, carry_size or 0)
         self._protects = goes_on and carry_size is not None
-        self._input_bytes = own_inputs.MIGRATION_BYTES if carry_size is None else own_inputs.TAKE_BYTES
+        self._migrates = carry_size is None
         self._inputs: OwnInputs | None = None
         self._input_folders: list[required_paths.RequiredPath] = []
         self._holding = ExitStack()
@@ -101,7 +101,8 @@ class TakenFiles:
         """
         if self._changes:
             self._changes.prefetch({*mapped, *linked_files.written_paths(images)})
-        self._inputs = OwnInputs(job.uid, job.began, copy_budget(self._input_bytes))
+        if not self._migrates:
+            self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         if not self._changes:  # a container's own files are all stored
             self.closed = ClosedFiles(
                 (closed_files.SHARED_MEMORY, job.tmpdir), self._root, job.began, job.uid
@@ -200,9 +201,7 @@ class TakenFiles:
         A migration calls this instead of :meth:`capture` and :meth:`complete`.
         """
         self._add_log(images, job)
-        self._evidence = file_evidence.complete_from_precopy(
-            earlier, self._evidence, self._root, self._inputs
-        )
+        self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
         self.records = self._evidence.records
         self._find_places(images, job)
         return self._evidence.carried

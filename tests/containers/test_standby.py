@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
+import time
 
 import pytest
 
@@ -151,3 +153,22 @@ def test_a_background_helper_comes_back_in_the_next_container(engine, podman, fr
     eventually("it runs again", lambda: engine.running() == ["llama"])
     assert before
     eventually("it has it", lambda: [o.ns_pid for o in tree.find(engine.root("llama")).orphans] == before)
+
+
+@pytest.mark.slow  # it waits for the gap
+def test_hide_gap_in_a_container_on_a_node_that_lacks_the_library(engine, podman):
+    watchdog = """import itertools, time
+for n in itertools.count():
+    before, running = time.time(), time.monotonic()
+    print(n, flush=True); time.sleep(0.05)
+    assert time.time() - before < 1.3 * (time.monotonic() - running) + 3, "the worker is dead"
+"""
+    agent, command = Agent(engine), ["python3", "-c", watchdog]
+    old = agent.run(podman, "late", command, *NOTICE, "--hide-gap", "python", user=1000)
+    assert counts(old) and old.stop() == 75, old.logs()
+    (library,) = agent.folder.glob("builds/*/libcwclock.so")
+    shutil.rmtree(library.parent)
+    time.sleep(6)
+    new = agent.run(podman, "late", command, *NOTICE, user=1000)
+    new.await_log("goes on from")
+    assert counts(new), new.logs()

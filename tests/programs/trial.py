@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.lab import namespaces
+from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, alive, eventually
@@ -32,6 +32,7 @@ _ENVIRONMENT = {
     "CGO_ENABLED": "0",
     "AWS_EC2_METADATA_DISABLED": "true",
     "DO_NOT_TRACK": "true",
+    "RAY_AUTH_TOKEN": "the-same-on-both-nodes",
     "RAY_USAGE_STATS_ENABLED": "0",
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "WANDB_ERROR_REPORTING": "false",
@@ -72,6 +73,8 @@ class Trial:
     def start(self, program: Program, store: str) -> None:
         own = {"HOME": self.folder, "TMPDIR": self.temporary, "TMUX_TMPDIR": self.temporary}
         own |= {"JOBLIB_TEMP_FOLDER": self.joblib, "STORE": store}
+        if program.nodes > 1:
+            self._separate_temporary_folders()
         variables = [f"{name}={value}" for name, value in (_ENVIRONMENT | own).items()]
         script, argument = program.job.split()
         options = ["--nodes", ",".join(self.nodes), *program.run]
@@ -80,6 +83,14 @@ class Trial:
             options += ["--user", program.user]
         command = ["sh", "-c", _ONLY_OURS, "sh", *variables, "python", JOBS / script, argument]
         self.engine.job(self.name, command, *options, cwd=self.folder)
+
+    def _separate_temporary_folders(self) -> None:
+        """Give each node its own TMPDIR under the one path. Ray's nodes would read each other's logs."""
+        for node in self.lab.plan.members:
+            own = self.folder.with_name(f"{self.name}-{node.name}")
+            own.mkdir(0o1777)
+            enter = ["nsenter", "--mount", "--target", str(agents.agent_pid(self.lab.folder, node))]
+            subprocess.run([*enter, "mount", "--bind", own, self.temporary], check=True)
 
     def log(self) -> str:
         logs = sorted(self.lab.folder.glob(f"nodes/*/trees/*/jobs/{self.name}/*/output.log"))

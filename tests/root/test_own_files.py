@@ -51,6 +51,14 @@ def test_a_missing_file_system_is_still_refused(engine, folder):
     assert not folder.exists()
 
 
+def test_one_shard_does_not_stand_for_a_folder_of_them(engine, folder):
+    start(engine, folder, f"{FETCHES}open('cache/train/shard-8.tar', 'w').close()", READS)
+    engine.take("job", "--stop")
+    shutil.rmtree(folder / "cache")
+    refused = engine.run("restore", "latest:job")
+    assert refused.code == 3 and "neither does its folder" in refused.err
+
+
 def test_an_input_beyond_the_budget_is_a_warning_and_a_data_set_is_none(engine, folder):
     with (folder / "data-set").open("w") as data:
         data.truncate(1 << 30)

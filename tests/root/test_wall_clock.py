@@ -58,9 +58,10 @@ double wait_for(int how, int span) {
 }
 """
 JOB = """
-import ctypes, os, socket, sys, time
+import ctypes, sys, time
 from concurrent.futures import ThreadPoolExecutor
-runtime, peer = ctypes.CDLL(sys.argv[1]), socket.socket()
+runtime = ctypes.CDLL(sys.argv[1])
+with open("/proc/self/comm", "w") as name: name.write("grpc_global_tim")
 runtime.wall.restype = runtime.wait_for.restype = ctypes.c_double
 with ThreadPoolExecutor(4) as pool:
     across = [pool.submit(runtime.wait_for, how, 5) for how in range(4)]

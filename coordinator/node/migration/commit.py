@@ -66,13 +66,15 @@ class PreparedState:
 
     After a commit, call :meth:`switch`, :meth:`go` and :meth:`complete`. :meth:`apply` does all steps of
     either outcome.
+
+    :param routes: the tree's, if they were prepared before the pause.
     """
 
-    def __init__(self, record: PreparedRecord, state_dir: Path) -> None:
+    def __init__(self, record: PreparedRecord, state_dir: Path, routes: TreeRoutes | None = None) -> None:
         self.record = record
         self.tree = PausedTree.from_json(record.parked)
         self._role = MigrationRole(record.role)
-        self._routes = TreeRoutes(record.job, record.tree, self.tree.top)
+        self._routes = routes or TreeRoutes(record.job, record.tree, self.tree.top)
         self._decisions = DecisionLog(state_dir)
         self._state_dir, trees = state_dir, tree_store(state_dir, record.tree)
         self._store = JobStore(state_dir) if record.container.get("alone") else trees

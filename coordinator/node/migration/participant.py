@@ -271,7 +271,7 @@ class MigrationParticipant(Participant):
             self._gpu_record(),
             self._container,
         )
-        self._state = PreparedState(record, self._settings.state_dir)
+        self._state = PreparedState(record, self._settings.state_dir, self._routes)
         # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
         # between, both act; but then we never voted yes, so both undo.
         self._state.save()

@@ -301,15 +301,15 @@ class RestoreParticipant(Participant):
         node, _ = self._restoring
         assert node.launched is not None
         here = {address for each in netns.addresses().values() for address in each}
-        entries, all_tcp = remembered.entries_for(addresses.former, addresses.own, here), True
-        # A container that has stayed may still have the entries of its last tree.
-        if entries or self._request.into:
+        targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
+        entries, all_tcp = remembered.entries_for(targets, addresses.own, here), True
+        if entries:
             try:
                 remembered.TreeAddresses(node.launched.init).update(entries)
                 all_tcp = False
             except remembered.UnavailableError as error:
-                node.notes += [remembered.limits_note(error)] if entries else []
-        old_addresses.reset(self._table, addresses.former, all_tcp=all_tcp)
+                node.notes.append(remembered.limits_note(error))
+        old_addresses.reset(self._table, targets, all_tcp=all_tcp)
 
     def _network(self) -> AbstractContextManager[None]:
         return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()

@@ -12,6 +12,7 @@ from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.take import closed_files, own_inputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
+from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path
 
@@ -27,10 +28,27 @@ def _is_missing(path: str | PurePosixPath, root: Root) -> bool:
 
 
 def closed(metadata: Mapping[str, Any], root: Root) -> list[FileDecision]:
-    """Return a decision to recreate each missing closed file. One that exists stays, like any closed file."""
+    """Return a decision for each missing closed file. One that exists stays, like any closed file.
+
+    A missing folder is not made up: the snapshot does not know who may enter it.
+    """
     records = map(FileRecord.from_json, metadata.get(closed_files.KEY, ()))
     missing = (one for one in records if is_volatile(one.path) and _is_missing(one.path, root))
-    return [FileDecision(record, FileAction.CREATE, _GONE) for record in missing]
+    return [
+        FileDecision(record, FileAction.REFUSE, "its folder does not exist")
+        if _is_missing(PurePosixPath(record.path).parent, root)
+        else FileDecision(record, FileAction.CREATE, _GONE)
+        for record in missing
+    ]
+
+
+def left_out(decision: FileDecision) -> Finding:
+    """Return the warning about a closed file that can't be recreated. That is no refusal, since the job may
+    never open the file again.
+    """
+    what = "a temporary file that the job had closed can't be recreated"
+    evidence = f"{decision.record.path}: {decision.why.partition(';')[0]}"
+    return Finding("volatile-files", Severity.WARNING, what, evidence, "make its folder, for the job's user")
 
 
 def with_input_folders(

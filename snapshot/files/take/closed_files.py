@@ -26,6 +26,9 @@ KEY = "closed_files"
 """The key in a tree's metadata for the records of these files. Older releases ignore it."""
 SHARED_MEMORY = "/dev/shm"
 _MOST_BYTES = 256 << 20
+_IN_PAUSE_BYTES = 64 << 20
+_SEARCH_IN_PAUSE_BYTES = 128 << 20
+"""How much memory is searched for the names in a migration's pause: about 60 ms."""
 _MOST_FILES = 256
 """How many files a take opens in the pause, so that it can read them after the job has deleted them."""
 _MOST_NAMES = 10_000
@@ -44,7 +47,7 @@ class ClosedFiles:
     """
 
     def __init__(self, folders: Collection[str], root: Root, began: float, uid: int) -> None:
-        self._folders = sorted({os.path.normpath(one) for one in folders if is_volatile(f"{one}/")})
+        self._folders = sorted(one for one in set(map(os.path.normpath, folders)) if is_volatile(f"{one}/"))
         self._root, self._began, self._uid = root, began, uid
         self._holding = ExitStack()
         self._found: list[FileRecord] = []
@@ -69,28 +72,40 @@ class ClosedFiles:
                     self._holding.callback(os.close, fd := os.dup(file.fd))
                     self._held[record.path] = Path(f"/proc/self/fd/{fd}")
 
-    def capture(
-        self, pids: Collection[int], budget: int = memory_search.BUDGET_BYTES
-    ) -> dict[str, FileContents]:
+    def rule_out_others(self, pids: Collection[int]) -> None:
+        """Note which files are not the job's, and store nothing. This saves time in a migration's pause."""
+        with self._holding:
+            self._search(pids, memory_search.BUDGET_BYTES)
+
+    def capture(self, pids: Collection[int], *, in_pause: bool = False) -> dict[str, FileContents]:
         """Return the contents of the job's closed files, by the name under which each is stored.
 
         :param pids: the processes that have the job's memory as it was in the pause.
-        :param budget: for the search of that memory.
+        :param in_pause: the job waits for this, as in a migration, so less is searched and read.
         """
         with self._holding:
-            known, complete = memory_search.search(pids, {_searched_name(one) for one in self._found}, budget)
-            own = [one for one in self._found if _searched_name(one) in known]
-            others = [one for one in self._found if _searched_name(one) not in known]
-            self.foreign |= {(one.path, one.ino) for one in others}
-            carried = self._read(copy_selection.within_budget(own, _MOST_BYTES))
+            own, unknown = self._search(
+                pids, _SEARCH_IN_PAUSE_BYTES if in_pause else memory_search.BUDGET_BYTES
+            )
+            carried = self._read(
+                copy_selection.within_budget(own, _IN_PAUSE_BYTES if in_pause else _MOST_BYTES)
+            )
         stored = {one.path for one in self.records}
         lacking = [f"{one.path}, {one.size} bytes, closed" for one in own if one.path not in stored]
-        # Root's files may be those of any service.
-        if not complete and self._uid:
-            doubtful = (one.path for one in others if one.path.startswith(f"{SHARED_MEMORY}/"))
+        if self._uid:  # root's files may be those of any service
+            doubtful = (one.path for one in unknown if one.path.startswith(f"{SHARED_MEMORY}/"))
             lacking += [f"{path}, closed, may be the job's" for path in doubtful]
         self.findings = [Finding("volatile-files", Severity.WARNING, _WHAT, line, _FIX) for line in lacking]
         return carried
+
+    def _search(self, pids: Collection[int], budget: int) -> tuple[list[FileRecord], list[FileRecord]]:
+        """Return the files whose names the job knows, and those that the search could not decide."""
+        known, complete = memory_search.search(pids, {_searched_name(one) for one in self._found}, budget)
+        own = [one for one in self._found if _searched_name(one) in known]
+        others = [one for one in self._found if _searched_name(one) not in known]
+        if complete:
+            self.foreign |= {(one.path, one.ino) for one in others}
+        return own, [] if complete else others
 
     def close(self) -> None:
         self._holding.close()

@@ -121,7 +121,7 @@ class CapturedFiles:
 
 
 def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None = None) -> list[FileRecord]:
-    """Choose the files to copy after the pause: the job's own inputs, and those in /tmp, /run and /dev/shm.
+    """Choose the files to copy after the pause: those in /tmp, /run and /dev/shm, and the job's own inputs.
     The newest come first, since the job has probably made those itself.
     """
     wanted = [
@@ -131,7 +131,7 @@ def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None =
     ]
     wanted.sort(key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns))
     volatile = copy_selection.within_budget(wanted, _VOLATILE_TOTAL_BYTES)
-    return (inputs.to_copy(r for r in records if not r.is_own_binary) if inputs else []) + volatile
+    return volatile + (inputs.to_copy(r for r in records if not r.is_own_binary) if inputs else [])
 
 
 def _unlimited() -> timedelta:
@@ -281,11 +281,11 @@ def _copy_vanishing(
 
 
 def complete_from_precopy(
-    earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root, inputs: OwnInputs | None = None
+    earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root
 ) -> CapturedFiles:
     """Complete the records of a job's files in a migration's pause, where there is no time to hash. An
     unchanged read-only file keeps the record, with its hash, that was made during the pre-copy. Of the other
-    files, the job's own inputs and those in /tmp, /run and /dev/shm are copied.
+    files, those in /tmp, /run and /dev/shm are copied.
 
     :param earlier: the records of the job's files that were made during the pre-copy.
     """
@@ -297,7 +297,7 @@ def complete_from_precopy(
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
             groups[path] = group if now.ino else _with_current_stat(group, root)
-    _copy_vanishing(groups, root, carried, captured.held, inputs)
+    _copy_vanishing(groups, root, carried, captured.held, None)
     return CapturedFiles(same + _flatten(groups), carried)
 
 

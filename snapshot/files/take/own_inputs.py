@@ -2,19 +2,21 @@
 
 A loader with a bounded cache deletes each shard that it has read, and a trainer rotates away the checkpoint
 from which it has resumed. Such a file would make every earlier snapshot worthless, so a take stores it.
+
+A migration sends none. It would end the source, where the files that the job has closed still are.
 """
 
 from __future__ import annotations
 
 import re
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, primary_records
 from cw_snapshot.snapshot.files.take import copy_selection
-from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath, birth_time
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath, birth_time, lost_entries
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
@@ -22,8 +24,6 @@ FOLDERS_KEY = "input_folders"
 """The key in a tree's metadata for the folders that a restore may recreate for these files."""
 TAKE_BYTES = 512 << 20
 """How much of these files a take stores for each tree. It reads them into memory after the pause."""
-MIGRATION_BYTES = 64 << 20
-"""The same for a migration, which may have to send them in its pause."""
 _CHECKPOINT_FOLDER = re.compile(r"(checkpoint|ckpt|epoch|(global_)?step|iter)[-_=]?\d+", re.IGNORECASE)
 _CHECKPOINT_FILE = re.compile(r"checkpoint|ckpt|(epoch|step|iter)[-_=]?\d", re.IGNORECASE)
 
@@ -55,25 +55,28 @@ class OwnInputs:
         wanted = [one for one in primary_records(records) if not one.carried and self.includes(one)]
         return copy_selection.within_budget(sorted(wanted, key=lambda one: -one.ctime_ns), self.budget)
 
-    def folders(self, records: Iterable[FileRecord], root: Root) -> list[RequiredPath]:
-        """Return the folders of the stored inputs that may go with them: those that the job has made, and a
-        checkpoint's own. Any other missing folder means that a file system is not mounted.
+    def folders(self, records: Sequence[FileRecord], root: Root) -> list[RequiredPath]:
+        """Return the folders of the stored inputs that a restore may recreate: a checkpoint's own, and those
+        that the job has made and that hold nothing else. With only one shard of a folder, a job might go on
+        without an error. And any other missing folder means that a file system is not mounted.
         """
-        parents = {PurePosixPath(one.path).parent for one in records if one.carried and self.includes(one)}
-        found = {place.path: place for parent in parents for place in self._removable(parent, root)}
+        stored = [PurePosixPath(one.path) for one in records if one.carried and self.includes(one)]
+        kept = {str(path) for file in stored for path in (file, *file.parents)}
+        parents = {file.parent for file in stored}
+        found = {place.path: place for parent in parents for place in self._removable(parent, root, kept)}
         return sorted(found.values(), key=lambda place: place.path)
 
-    def _removable(self, parent: PurePosixPath, root: Root) -> Iterator[RequiredPath]:
+    def _removable(self, parent: PurePosixPath, root: Root, kept: Collection[str]) -> Iterator[RequiredPath]:
         for path in (parent, *parent.parents[:-1]):
-            mode, gid = 0o700, 0
             try:
                 with open_path(str(path), root) as folder:
-                    mode, gid = stat.S_IMODE(folder.stat.st_mode), folder.stat.st_gid
-                    is_new = (birth_time(folder) or 0) >= self.began
-                    is_checkpoint = path == parent and _CHECKPOINT_FOLDER.match(path.name)
-                    is_own = folder.stat.st_uid == self.uid and bool(is_new or is_checkpoint)
-            except OSError as error:
-                is_own = isinstance(error, FileNotFoundError)  # the job has just removed it
-            if not is_own:
+                    now, is_new = folder.stat, (birth_time(folder) or 0) >= self.began
+                    is_whole = is_new and not any(lost_entries(folder.path, str(path), kept))
+            except OSError:
                 return
-            yield RequiredPath(str(path), PathKind.ABOVE, mode, self.uid, gid, made=True)
+            is_checkpoint = path == parent and _CHECKPOINT_FOLDER.match(path.name)
+            if now.st_uid != self.uid or not (is_whole or is_checkpoint):
+                return
+            yield RequiredPath(
+                str(path), PathKind.ABOVE, stat.S_IMODE(now.st_mode), self.uid, now.st_gid, True
+            )

@@ -193,11 +193,11 @@ def _with_stat(place: RequiredPath, held: PathHandle, began: float, kept: Collec
     own = (birth_time(held) or 0) >= began
     if place.need is PathKind.ABOVE and not own:
         return place  # the rest of it is not the job's
-    entries = sum(1 for _ in _lost_entries(held.path, place.path, kept))
+    entries = sum(1 for _ in lost_entries(held.path, place.path, kept))
     return replace(place, made=own or not entries, entries=entries)
 
 
-def _lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
+def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
     """Yield the names in a folder that a restore could not recreate if the folder were lost: all but sockets,
     FIFOs, and the paths that the snapshot stores (`kept`).
     """

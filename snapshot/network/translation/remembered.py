@@ -35,6 +35,32 @@ class UnavailableError(Exception):
     """This node can't translate addresses for one tree alone. The text says why."""
 
 
+def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> dict[str, str]:
+    """Return a job's redirections as a node must install them. Pure.
+
+    A call that our program leads from A to B must not be redirected again by a rule of nftables for a port of
+    B. So that port of A gets a rule of its own, and the program leaves it alone.
+
+    :param arrived_at: addresses that trees have just got. Commands of 56b7c01c keep their entries for port 0.
+    """
+    stale = {f"tcp {address} 0" for address in arrived_at}
+    found = {target: new for target, new in targets.items() if target not in stale}
+    ports: dict[str, list[str]] = {}
+    for kind, address, port in (target.split() for target in found if " " in target):
+        if kind == "tcp" and port != "0":
+            ports.setdefault(address, []).append(port)
+    for old, new in _whole_addresses(found).items():
+        for port in ports.get(new, ()):
+            found.setdefault(f"tcp {old} {port}", new)
+    return found
+
+
+def _whole_addresses(targets: Mapping[str, str]) -> dict[str, str]:
+    """Return where all other ports of each address lead. A restore's entry comes before a migration's."""
+    migrated = {target.split()[1]: new for target, new in targets.items() if target.endswith(" 0")}
+    return migrated | {target: new for target, new in targets.items() if " " not in target}
+
+
 def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collection[str]) -> _Entries:
     """Return what a tree's calls need. Pure.
 
@@ -42,12 +68,10 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     :param own: the new address for each of the tree's own last ones.
     :param here: the addresses that the tree has now.
     """
-    whole, ports, earlier = dict[str, str](), list[tuple[str, int]](), dict[str, str]()
+    whole, ports, earlier = _whole_addresses(targets), list[tuple[str, int]](), dict[str, str]()
     for target, new in targets.items():
-        kind, old, port = target.split() if " " in target else ("", target, "0")
-        if not kind or (port == "0" and old not in targets):
-            whole[old] = new
-        elif kind == "tcp" and port != "0":
+        if target.startswith("tcp ") and not target.endswith(" 0"):
+            _, old, port = target.split()
             ports.append((old, int(port)))
             earlier[old] = new
     found = {(packed(old), 0, CONNECT): packed(new) for old, new in whole.items() if old not in here}
@@ -102,6 +126,13 @@ class TreeAddresses:
 
     def _put(self, table: int, key: tuple[bytes, int, int], address: bytes) -> None:
         calls.put(table, self._key(key), VALUE.pack(address, self._init, procfs.own_pid_namespace()))
+
+
+def forget(pid: int) -> None:
+    """Remove the entries of the tree that has run in this process's pid namespace."""
+    if _LOCK.exists():
+        with suppress(UnavailableError):
+            TreeAddresses(pid).update({})
 
 
 def remove_ended() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple
 
 from cw_snapshot.snapshot import wall_clock
@@ -18,14 +19,14 @@ class _Runtime(NamedTuple):
     library: str
     """The value of --hide-gap."""
     sign: re.Pattern[str]
-    """Matches something else that such a process has open, as /proc names it."""
+    """Matches the name of a thread or an open file that such a process has too."""
     limit: str
     setting: str
 
 
 _RUNTIMES = (
-    # JAX in a single process has no heartbeats, and no socket.
-    _Runtime("JAX", "jaxlib", re.compile(r"^socket:"), "100 s", "heartbeat_timeout_seconds"),
+    # JAX in a single process has no heartbeats, and so none of gRPC's threads.
+    _Runtime("JAX", "jaxlib", re.compile(r"^(grpc_|event_engine)"), "100 s", "heartbeat_timeout_seconds"),
     _Runtime("Spark", "jvm", re.compile(r"/spark-core[^/]*\.jar$"), "120 s", "spark.network.timeout"),
 )
 
@@ -37,7 +38,7 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
         for runtime in _RUNTIMES:
             code = [path for path in mapped if runtime.library in path]
             code = [path for path in code if wall_clock.is_named(path, [runtime.library])]
-            if not (code and any(runtime.sign.search(name) for name in one.files)):
+            if not (code and any(runtime.sign.search(name) for name in chain(one.files, _threads(one)))):
                 continue
             has_library = any(f"/{wall_clock.LIBRARY}" in path for path in mapped)
             names = _hidden_from(one.member.pid) if has_library else []
@@ -54,6 +55,13 @@ def _finding(runtime: _Runtime, who: str) -> Finding:
         who,
         f"start the job with `--hide-gap {runtime.library}`, or raise `{runtime.setting}` above any wait",
     )
+
+
+def _threads(one: ProcessInfo) -> Iterator[str]:
+    with suppress(OSError):
+        for name in (procfs.PROC / f"{one.member.pid}/task").glob("*/comm"):
+            with suppress(OSError):  # it has just ended
+                yield name.read_text(errors="replace")
 
 
 def _hidden_from(pid: int) -> list[str]:

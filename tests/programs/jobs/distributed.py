@@ -43,15 +43,16 @@ def ray_actors():
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((MASTER, 9))
         address = probe.getsockname()[0]
-    # Lab nodes share /tmp, and real ones don't.
-    os.environ["RAY_TMPDIR"] = f"{os.environ['TMPDIR']}/{RANK}"
     start = ["ray", "start", f"--node-ip-address={address}", "--num-cpus=1", "--object-store-memory=80000000"]
     if RANK:
+        while not Path("head-started").exists():
+            time.sleep(0.2)
         subprocess.run([*start, f"--address={MASTER}:6379", '--resources={"second": 1}'], check=True)
         while not Path("finished").exists():
             time.sleep(0.2)
         return
     subprocess.run([*start, "--head", "--include-dashboard=false", "--disable-usage-stats"], check=True)
+    Path("head-started").touch()
     import ray
 
     @ray.remote(num_cpus=0, resources={"second": 0.1})

@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.bpf.btf import BtfError, KernelTypes
 from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, packed
-from cw_snapshot.snapshot.network.translation.remembered import TreeAddresses, entries_for
+from cw_snapshot.snapshot.network.translation.remembered import TreeAddresses, entries_for, usable_targets
 
 A, B, C, D = (f"192.0.2.{n}" for n in range(1, 5))
 
@@ -29,6 +29,11 @@ def test_what_a_tree_may_dial_and_bind():
         (packed(A), 0, BIND): packed(C),
         (packed(D), 0, BIND): packed(C),  # another tree has it now, so it is not for dialling
     }
+
+
+def test_no_call_is_translated_twice():
+    targets = {A: B, f"tcp {B} 80": C, f"tcp {D} 0": A}
+    assert usable_targets(targets, {D}) == {A: B, f"tcp {B} 80": C, f"tcp {A} 80": B}
 
 
 def types_of(body: bytes, names: bytes = b"\0task\0pid\0") -> KernelTypes:
@@ -104,3 +109,5 @@ def test_only_that_tree_is_led_elsewhere():
         TreeAddresses(init).update(entries_for({B: "127.0.0.7"}, {}, ()), keep_bound=True)
         assert [job("connect", A, 80), job("connect", B, 80)] == ["fails", "127.0.0.7"]
         assert job("bind", A, 80) == "127.0.0.5"
+        remembered.forget(init)
+        assert job("bind", A, 80) == "fails"
