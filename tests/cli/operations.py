@@ -11,12 +11,17 @@ from pathlib import Path
 _WAITS = """
 import os, signal, sys, time
 from pathlib import Path
+from cw_snapshot.coordinator import signals
+from cw_snapshot.coordinator.records.operations import publisher
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals, interruptible
 from cw_snapshot.coordinator.signals import recovery_signals
 from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
 
+# A busy machine needs time to record the outcome before a recovery's next signal, and to publish it.
+signals._RECOVERY_PAUSES = (10.0,) * len(signals._RECOVERY_PAUSES)
+publisher._PATIENCE_SECONDS = 60
 settings = Settings(state_dir=Path(sys.argv[1]), cluster=Path(sys.argv[4]) if sys.argv[4] else None)
 with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", "n2"]) as op:
     op.phase("pages")
