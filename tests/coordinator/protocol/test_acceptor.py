@@ -51,18 +51,21 @@ def await_end(link: socket.socket) -> None:
 
 @contextmanager
 def echoing(limit: timedelta) -> Iterator[int]:
-    """Trusts a client after its first line, and echoes the second."""
+    """Trusts a client after its first line, and echoes the second. The limit applies once a client is
+    trusted, so that one may be slow."""
 
     def serve(link: socket.socket) -> None:
         with link.makefile("rb") as lines:
             if lines.readline().endswith(b"\n"):
                 accepting.trust(link)
+                accepting._limit = given
                 with link:
                     link.sendall(b"+")
                     link.sendall(lines.readline())
 
     listener = socket.create_server((HOST, 0))
     accepting = Acceptor(listener, serve, limit)
+    given, accepting._limit = accepting._limit, NEVER.total_seconds()
     accepting.start()
     try:
         yield listener.getsockname()[1]
