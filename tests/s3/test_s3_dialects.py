@@ -193,10 +193,12 @@ class SlowStore(BaseHTTPRequestHandler):
     kept: ClassVar[bytearray] = bytearray()
 
     def do_PUT(self) -> None:
-        self.kept.clear()
-        while part := self.rfile.read(min(1 << 20, int(self.headers["Content-Length"]) - len(self.kept))):
-            self.kept.extend(part)
+        body, size = bytearray(), int(self.headers["Content-Length"])
+        while part := self.rfile.read(min(1 << 20, size - len(body))):
+            body.extend(part)
             time.sleep(len(part) / (8 << 20))
+        if len(body) == size:  # a try that the client has given up may end after the next
+            self.kept[:] = body
         self.answer(b"")
 
     def do_GET(self) -> None:
