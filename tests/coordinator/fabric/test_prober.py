@@ -10,6 +10,7 @@ import threading
 import time
 from contextlib import ExitStack, closing
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -45,6 +46,12 @@ def peer():
         yield made
 
 
+@pytest.fixture
+def patient(monkeypatch):
+    """A busy machine must not pass for a stopped prober."""
+    monkeypatch.setattr(run, "_PATIENCE", 10)
+
+
 def test_what_a_prober_sends_and_accepts(peer):
     peer.setsockopt(socket.IPPROTO_IP, socket.IP_RECVTOS, 1)
     with open_receiver("lo", "127.0.0.1") as own, closing(Prober(plan(*peer.getsockname()), [own])) as prober:
@@ -68,6 +75,7 @@ def test_what_a_prober_sends_and_accepts(peer):
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+@pytest.mark.usefixtures("patient")
 def test_a_stopped_prober_and_its_full_socket_lose_nothing(address):
     with ExitStack() as made:
         sockets = [made.enter_context(open_receiver("lo", address)) for _ in range(2)]
@@ -85,7 +93,7 @@ def test_a_stopped_prober_and_its_full_socket_lose_nothing(address):
         eventually("probes are timed", lambda: count(1, "timed") > 0, 30)
         assert runs[1].read(READ | {"ages": [0]})["flows"]["expected"][0] < count(1, "expected") / 2
         os.kill(runs[0]._prober._process.pid, signal.SIGSTOP)
-        with pytest.raises(NotProbingError):
+        with patch.object(run, "_PATIENCE", 1.5), pytest.raises(NotProbingError):
             runs[0].read(READ)
         meminfo = partial(sockets[0].getsockopt, socket.SOL_SOCKET, 55, 36)
         eventually("its socket drops probes", lambda: any(meminfo()[32:]), 60)
@@ -103,16 +111,19 @@ def falls_silent(peer):
             peer.recv(2000)
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_run_stops_by_itself(peer, tmp_path, monkeypatch):
     def ask(topic, question):
         return answers.HANDLERS[topic]("n1", Settings(state_dir=tmp_path), question)
 
-    opened = ask(
-        probes.PROBE_OPEN, {"run": "test", "nics": {"lo": "127.0.0.1", "gone": "127.0.0.1"}, "seconds": 2}
-    )
-    assert (list(opened["ports"]), opened["errors"]) == (["lo"], {"gone": "No such device"})
-    ask(probes.PROBE_START, plan(*peer.getsockname()))
-    assert peer.recv(2000)
+    with answers._lock:  # the deadline waits for it, so it can't come before the first probe
+        opened = ask(
+            probes.PROBE_OPEN, {"run": "test", "nics": {"lo": "127.0.0.1", "gone": "127.0.0.1"}, "seconds": 2}
+        )
+        assert (list(opened["ports"]), opened["errors"]) == (["lo"], {"gone": "No such device"})
+        ask(probes.PROBE_START, plan(*peer.getsockname()))
+        assert peer.recv(2000)
+    eventually("its deadline has ended it", lambda: "test" not in answers._runs, 30)
     falls_silent(peer)
     with pytest.raises(NotProbingError):
         ask(probes.PROBE_READ, READ)

@@ -330,6 +330,9 @@ def test_watching_costs_no_request_for_each_poll(join: Join, settings: Settings,
         await polls(2 * count)
         with patch.multiple(store, **spies):
             await polls(6 * count)
+            async with asyncio.timeout(60):  # the listing has its own thread, which may be late
+                while not any(spy.called for spy in spies.values()):
+                    await asyncio.sleep(0.05)
         running.cancel()
         await asyncio.wait([running])
 

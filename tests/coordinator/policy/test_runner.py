@@ -119,6 +119,8 @@ class World(TaskExecutor):
             self.find, self.executor, store, self.told.append, poll_interval=timedelta(milliseconds=20)
         )
         deps.election = self.election
+        # Or 0.3 s of this process's CPU time during one poll would put off the next for 30 s.
+        deps.background_cpu = time.process_time
         return PolicyRunner(self.file, deps)
 
     async def until(self, condition: Callable[[], Any]) -> None:

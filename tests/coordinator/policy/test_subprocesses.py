@@ -46,9 +46,13 @@ def test_one_that_takes_too_long_may_clean_up() -> None:
 
 def test_one_that_does_not_want_to_end() -> None:
     """Such as a hook that waits for a file server."""
-    words = ["/bin/sh", "-c", "trap '' TERM; while :; do sleep 1; done"]
+    words = ["/bin/sh", "-c", "while :; do sleep 1; done"]
     second = timedelta(seconds=1)
-    done = asyncio.run(subprocesses.run(words, dict(os.environ), second, patience=second))
+    before = signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it inherits this; a trap might come too late
+    try:
+        done = asyncio.run(subprocesses.run(words, dict(os.environ), second, patience=second))
+    finally:
+        signal.signal(signal.SIGTERM, before)
     assert (done.timed_out, done.code) == (True, -signal.SIGKILL)
 
 
@@ -57,6 +61,7 @@ def test_one_whose_run_is_cancelled_is_awaited(tmp_path: Path) -> None:
         "import signal, sys, time, pathlib\n"
         f"folder = pathlib.Path({str(tmp_path)!r})\n"
         "signal.signal(signal.SIGTERM, lambda *_: ((folder / 'cleaned').touch(), sys.exit(4)))\n"
+        "sys.stdin.read()\n"  # ends once asyncio has finished the start; a cancellation before that kills
         "(folder / 'ready').touch()\n"
         "time.sleep(1000)"
     )

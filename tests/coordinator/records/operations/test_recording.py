@@ -136,7 +136,7 @@ def test_it_is_not_written_all_the_time(tmp_path: Path) -> None:
     file._write = counted  # type: ignore[method-assign]
     begun = time.monotonic()
     file.phase("pages")
-    while time.monotonic() < begun + 1:
+    while time.monotonic() < begun + (1 if len(written) >= 2 else 60):  # its thread may be late
         file.done("n1", 1, 2)
         time.sleep(0.001)
     file.close(remove=True)
