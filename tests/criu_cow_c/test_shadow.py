@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
     ShadowState,
     ShadowStep,
 )
-from tests.engine import eventually
+from tests.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 
@@ -126,10 +126,7 @@ def test_a_shadow_is_a_stopped_copy_and_the_task_goes_on(drivers: dict[str, Path
         eventually("it waits and runs nothing of the job", lambda: procfs.read_stat(shadow).state == "S")
         assert one.word(shadow, 63) == counter
         made.end()
-        eventually(
-            "it is gone",
-            lambda: not Path(f"/proc/{shadow}").exists() or procfs.read_stat(shadow).state == "Z",
-        )
+        eventually("it is gone", lambda: not alive(shadow))
         assert one.counts()
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
+from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from tests import fake_gpu
 from tests.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
@@ -19,10 +20,13 @@ from tests.nccl_ckpt_c.conftest import Rank, Start, each, join, take
 
 pytestmark = pytest.mark.root
 
-_HELPERS = """import mmap, socket, subprocess, zlib
+_HELPERS = """import contextlib, mmap, socket, subprocess, zlib
 def files():
-    links = {int(fd): f"/proc/self/fd/{fd}" for fd in os.listdir("/proc/self/fd")}
-    return {fd: os.readlink(link) for fd, link in links.items() if os.path.lexists(link)}
+    found = {}
+    for fd in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):  # the listing's own, or one that a thread has closed
+            found[int(fd)] = os.readlink(f"/proc/self/fd/{fd}")
+    return found
 def mapped():
     with open("/proc/self/maps") as lines:
         return sorted(line.split(None, 5)[5].strip() for line in lines if " /dev/" in line)
@@ -181,7 +185,10 @@ def test_a_child_gives_up_the_communicators(process: Process) -> None:
 def test_a_child_that_still_has_the_control_socket_is_no_rank(lone: Rank) -> None:
     """Each has, until the library has closed it there."""
     lone(f"exec({_HELPERS!r}, globals())")
-    lone("sockets = [fd for fd, name in files().items() if name.startswith('socket:')]; 0")
+    # Only that socket: the thread of NCCL's root may be about to close another.
+    control = plugin_control._find(lone.process.pid, "nccl")
+    assert control
+    lone(f"sockets = [fd for fd, name in files().items() if name == 'socket:[{control[0]}]']; 0")
     child = lone("sleeper = subprocess.Popen(['/bin/sleep', '600'], env={}, pass_fds=sockets); sleeper.pid")
     try:
         assert NcclRanks([child]).pids == [child]

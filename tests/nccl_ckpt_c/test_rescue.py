@@ -16,8 +16,8 @@ FAILED = ["a communicator that has failed"]
 ERRORS = "ask('CommGetAsyncError', a), ask('CommGetAsyncError', b)"
 
 
-def pair_that_waits(start: Start, seconds: str) -> list[Rank]:
-    ranks = [start(CWSNAP_SAME_STEP_WAIT_S=seconds) for _ in range(2)]
+def pair_that_waits(start: Start, seconds: str, *, peer_too: bool = True) -> list[Rank]:
+    ranks = [start(CWSNAP_SAME_STEP_WAIT_S=one) for one in (seconds, seconds if peer_too else "")]
     join(ranks, "a")
     join(ranks, "b", "config(0)")
     return ranks
@@ -25,7 +25,8 @@ def pair_that_waits(start: Start, seconds: str) -> list[Rank]:
 
 def survivor(start: Start, seconds: str) -> Rank:
     """A rank whose peer has left during a collective of each communicator."""
-    rank, peer = pair_that_waits(start, seconds)
+    # A peer that waits would add a notice of its own to the log if its abort were delayed by a second.
+    rank, peer = pair_that_waits(start, seconds, peer_too=False)
     rank("reduce(a), reduce(b, stream=2)")
     assert peer("call('CommAbort', a), call('CommAbort', b)") == (0, 0)
     rank("real.fake_stream_wait(None)")
@@ -118,6 +119,7 @@ def test_an_abort_goes_on_when_the_collective_ends(start: Start, launched: bool)
     rank("reduce(a)" if launched else "beside('reduce(a)')")
     until(lambda: any(rank.tell()["counts"].values()))
     rank("beside(\"call('CommAbort', a)\")")
+    until(lambda: rank.tell()["refusals"])
     time.sleep(0.2)
     assert (rank.tell()["refusals"], rank.files()) == (FAILED, 1)
     peer("reduce(a)")

@@ -18,7 +18,8 @@ def test_a_rail_that_blocks_delays_no_other(tmp_path: Path, host: str, call: str
         connection = cluster.connect()
         fabric.set(f"{host}/mlx5_[01]", tx_loss=100, **{f"slow_{call}_ms": 3_600_000})
         connection.carry()
-        assert connection.sender.rails() == ["mlx5_2"]
+        # After a stall of the machine it shows no rail as up until its next tick.
+        connection.until(lambda: connection.sender.rails() == ["mlx5_2"])
         fabric.mend()
         connection.close()
         assert fabric.get("*", "contexts") == fabric.get("*", "qps") == 0

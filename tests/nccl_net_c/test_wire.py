@@ -92,6 +92,7 @@ def test_a_peer_that_takes_connections_is_not_gone(
         lane = Lane(listening.accept()[0])
         with suppress(AssertionError, OSError):  # the plugin has given up this attempt, not the peer
             lane.welcome()
+            assert lane.connection.recv(1, socket.MSG_PEEK), "the welcome came too late"
             break
     frame = lane.hear(DATA)
     assert lane.payload(frame) == b"hello"
@@ -103,7 +104,7 @@ def test_lanes_that_open_and_carry_nothing(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, listening: socket.socket
 ) -> None:
     """As where large packets are lost: that is no connection, and ends in an error like none."""
-    monkeypatch.setenv("CWSNAP_NET_GIVE_UP_S", "1")
+    monkeypatch.setenv("CWSNAP_NET_GIVE_UP_S", "3")  # it also limits the first handshake
     plugin: Plugin = request.getfixturevalue("plugin")
     comm, lanes = connect(plugin, listening)
     content = ctypes.create_string_buffer(b"hello")
