@@ -65,9 +65,9 @@ class ProgressFile:
     def _run(self) -> None:
         while True:
             self._changed.wait()
+            self._changed.clear()  # first, or it could swallow the wake-up of a close that comes just now
             if self._closed.is_set():
                 return
-            self._changed.clear()
             self._write()
             self._closed.wait(self._every)
 
