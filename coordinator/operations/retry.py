@@ -22,6 +22,7 @@ attempt may pause the job.
 TRANSIENT = frozenset(
     {
         "connection-in-transit",
+        "descriptors-cross",
         "late-outside-connection",
         "mapping-changed",
         "mapping-missed",

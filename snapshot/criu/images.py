@@ -329,19 +329,30 @@ def holders(folder: Path) -> dict[int, str]:
     return found
 
 
-def filled_pipes(path: Path) -> Iterator[int]:
-    """Yield the ids of the pipes that have unread bytes in an image of pipe data."""
+def _entries_with_data(path: Path, module: str, name: str, size_field: str) -> Iterator[Any]:
+    """Yield the entries of an image in which raw bytes follow each entry. A missing image has none."""
     data = path.read_bytes() if path.exists() else b""
     at = _header_size(data, path) if data else 0
     while at + _U32.size <= len(data):
         end = at + _U32.size + _U32.unpack_from(data, at)[0]
         try:
-            entry = message("pipe_data", "pipe_data_entry").FromString(data[at + _U32.size : end])
+            entry = message(module, name).FromString(data[at + _U32.size : end])
         except Exception as error:  # as in load()
             raise ImageDamagedError(path=path, why=str(error)) from error
-        if entry.bytes:
-            yield entry.pipe_id
-        at = end + entry.bytes
+        yield entry
+        at = end + getattr(entry, size_field)
+
+
+def filled_pipes(path: Path) -> Iterator[int]:
+    """Yield the ids of the pipes that have unread bytes in an image of pipe data."""
+    entries = _entries_with_data(path, "pipe_data", "pipe_data_entry", "bytes")
+    return (entry.pipe_id for entry in entries if entry.bytes)
+
+
+def sockets_with_descriptors(folder: Path) -> set[int]:
+    """Return the ids of the unix sockets in whose queue a message with descriptors waits."""
+    packets = _entries_with_data(folder / "sk-queues.img", "sk_packet", "sk_packet_entry", "length")
+    return {packet.id_for for packet in packets if any(control.rights for control in packet.scm)}
 
 
 def pagemap(folder: Path, ns_pid: int) -> list[Any]:

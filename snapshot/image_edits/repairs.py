@@ -19,14 +19,19 @@ from cw_snapshot.snapshot.image_edits import daemon_caches
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
+from cw_snapshot.snapshot.unix import passed_descriptors
 from cw_snapshot.snapshot.unix import peer_images as unix_images
 
 _AFTER_PAUSE: tuple[Callable[[Path], list[Finding]], ...] = (
     timer_images.patch_images,
     lost_state.findings_after_dump,
     unix_images.patch_images,
+    passed_descriptors.order_pairs,
 )
-_OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.patch_images,)
+_OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (
+    timer_images.patch_images,
+    passed_descriptors.order_pairs,
+)
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:

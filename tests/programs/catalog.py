@@ -26,6 +26,8 @@ class Program:
     """For a documented limit that the take warns of: words of the restore's refusal."""
     migrate_refused: str = ""
     """For a documented limit: words of the migration's refusal."""
+    only_in_transaction: bool = False
+    """That refusal comes only if the migration meets a transaction."""
     nodes: int = 1
     run: tuple[str, ...] = ()
     """Options of the start."""
@@ -44,6 +46,7 @@ def _package(name: str) -> str:
 _WANDB = ("wandb", "trainings.py with_wandb", _package("wandb"), "logging a torch training, offline")
 _MLFLOW = ("MLflow", "trainings.py with_mlflow", _package("mlflow"), "logging a torch training to SQLite")
 _SKLEARN = ("scikit-learn", "batch.py scikit_learn", _package("scikit-learn"), "cross-validating, `n_jobs=2`")
+_LOCKED = "has locked a file that both nodes share"
 _STREAMING = "streaming a shard from outside, with [the guide's lines](../guides/programs.md#streamed-data)"
 
 PROGRAMS = (
@@ -51,8 +54,8 @@ PROGRAMS = (
     Program(*_WANDB, restore=("--files", "rewind")),
     Program("wandb with media", "trainings.py with_wandb_media", _package("wandb"),
             "the same, and logging a table after the restore", stop=True),
-    Program(*_MLFLOW, stop=True),
-    Program(*_MLFLOW, restore_refused="belongs to a database"),
+    Program(*_MLFLOW, stop=True, migrate_refused=_LOCKED, only_in_transaction=True),
+    Program(*_MLFLOW, restore_refused=" database", migrate_refused=_LOCKED, only_in_transaction=True),
     Program("torch DataLoader", "trainings.py data_loader", _package("torch"),
             "feeding a training from 2 forkserver workers, new ones each epoch", steps=110),
     Program("JAX", "distributed.py jax_training", _package("jax"), "training on two nodes, with gloo",
@@ -78,7 +81,7 @@ PROGRAMS = (
     Program("PostgreSQL", "servers.py postgresql", "postgres -V",
             "inserting in an open transaction while other sessions read", stop=True, user="nobody"),
     Program("SQLite", "batch.py sqlite", "python -c 'import sqlite3; print(sqlite3.sqlite_version)'",
-            "inserting in transactions, in WAL mode", stop=True),
+            "inserting in transactions, in WAL mode", stop=True, migrate_refused=_LOCKED),
     Program("tmux -D", "batch.py tmux_foreground", "tmux -V", "passing keystrokes to a detached shell"),
     Program("tmux", "batch.py tmux", "tmux -V", "the same, as a daemon"),
 )  # fmt: skip

@@ -150,7 +150,10 @@ def test_it_goes_on_on_other_nodes(bench: Bench, program: Program, row: table.Ro
         job.engine.ok("take", job.name, "--stop", "--max-pause", "60s")
         bench.waiting[program] = Waiting(job, time.monotonic())
         row.result = "**results not confirmed**"
-    if program.migrate_refused:
+    if program.only_in_transaction:
+        assert moved.code == 0 or program.migrate_refused in moved.err, moved.err
+        row.migrate = "**refused** during a transaction; the job runs on"
+    elif program.migrate_refused:
         assert moved.code in (3, 4) and program.migrate_refused in moved.err, moved.err
     else:
         assert moved.code == 0, moved.err

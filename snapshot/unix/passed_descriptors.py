@@ -1,0 +1,61 @@
+"""Makes criu restore the right descriptors into a unix socket's queue, as a DataLoader's workers pass them.
+
+criu picks the descriptors' numbers in the process that holds the sending end (criu/sk-unix.c,
+unix_note_scm_rights). But it then lets one process fill the queues of both ends: the one whose end comes
+later in files.img (interconnected_pair). If that is the receiver, it sends itself whichever of its own files
+have those numbers, without an error. So the sending end must come later.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding
+
+
+class DescriptorsCrossError(CwError):
+    """Two processes of the job were sending each other descriptors at the same instant. criu would restore
+    other files in their place.
+
+    Fix: take the job again, at a time when one of them has received what the other has sent.
+    """
+
+    code = "descriptors-cross"
+    exit_code = ExitCode.ABORTED
+
+
+def order_pairs(folder: Path) -> list[Finding]:
+    """Put each socket with descriptors in its queue before its peer in criu's images. There are no findings.
+
+    :raises DescriptorsCrossError: both ends have some, in different processes, so that no order is right.
+    """
+    if not (receivers := images.sockets_with_descriptors(folder)):
+        return []
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    sockets = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}
+    order = [entry.id for entry in entries]
+    for receiver in (entry for entry in sockets.values() if entry.id in receivers):
+        sender = sockets.get(receiver.usk.peer)
+        if sender is None or sender.usk.peer != receiver.usk.ino:
+            continue  # the sender fills this queue itself
+        if sender.id in receivers:
+            _require_one_process(folder, sender.id, receiver.id)
+        elif (earlier := order.index(sender.id)) < order.index(receiver.id):
+            order.remove(receiver.id)
+            order.insert(earlier, receiver.id)
+    by_id = {entry.id: entry for entry in entries}
+    images.store(folder / "files.img", [by_id[file] for file in order])
+    return []
+
+
+def _require_one_process(folder: Path, *ends: int) -> None:
+    """criu opens a file in the process with the lowest pid that holds it."""
+    openers: dict[int, int] = {}
+    for pid in sorted(task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
+        for descriptor in images.descriptors(folder, pid):
+            openers.setdefault(descriptor.id, pid)
+    if len({openers.get(end) for end in ends}) > 1:
+        holders = images.holders(folder)
+        raise DescriptorsCrossError(evidence=[holders[end] for end in ends if end in holders])
