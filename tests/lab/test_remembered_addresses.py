@@ -35,6 +35,7 @@ NEIGHBOUR = "import socket, sys; socket.create_connection((sys.argv[1], 7001), 2
 LISTENER = "import socket; s = socket.create_server(('', 7001)); print(flush=True); s.accept()"
 
 
+@pytest.mark.quick("remembered-addresses")
 def test_after_a_migration_and_a_restore(engine, make_lab, lasting):
     lab = make_lab(nodes=4, nics=1)
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)

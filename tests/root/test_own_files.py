@@ -31,6 +31,7 @@ def folder(lasting: Path) -> Path:
     return lasting / "job"
 
 
+@pytest.mark.quick("own-inputs")
 def test_a_fetched_shard_and_a_rotated_checkpoint_come_back(engine, folder):
     start(engine, folder, FETCHES, READS)
     assert "own-inputs" not in str(engine.take("job"))

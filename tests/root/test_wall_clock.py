@@ -87,6 +87,7 @@ def start(engine, runtime, *options):
     eventually("it is ready", lambda: engine.log("job") == ["ready"])
 
 
+@pytest.mark.quick("hide-gap")
 def test_only_the_named_library_misses_the_gap(engine, runtime):
     start(engine, runtime, "--hide-gap", "other, jaxlib")
     assert "wall-clock" not in str(engine.take("job", "--stop"))
