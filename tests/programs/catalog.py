@@ -46,7 +46,8 @@ def _package(name: str) -> str:
 _WANDB = ("wandb", "trainings.py with_wandb", _package("wandb"), "logging a torch training, offline")
 _MLFLOW = ("MLflow", "trainings.py with_mlflow", _package("mlflow"), "logging a torch training to SQLite")
 _SKLEARN = ("scikit-learn", "batch.py scikit_learn", _package("scikit-learn"), "cross-validating, `n_jobs=2`")
-_LOCKED = "has locked a file that both nodes share"
+_LOCKED = " locked "
+"""The words differ by whether the plan, the pre-copy or the pause meets the lock."""
 _STREAMING = "streaming a shard from outside, with [the guide's lines](../guides/programs.md#streamed-data)"
 
 PROGRAMS = (

@@ -152,7 +152,6 @@ def test_it_goes_on_on_other_nodes(bench: Bench, program: Program, row: table.Ro
         row.result = "**results not confirmed**"
     if program.only_in_transaction:
         assert moved.code == 0 or program.migrate_refused in moved.err, moved.err
-        row.migrate = "**refused** during a transaction; the job runs on"
     elif program.migrate_refused:
         assert moved.code in (3, 4) and program.migrate_refused in moved.err, moved.err
     else:
