@@ -182,7 +182,7 @@ class _Migration:
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
         )
-        for tree in set(self._rerouting.displaced.values()):
+        for tree in self._rerouting.known_at_destinations:
             if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
                 self._rerouting.keep_ports(tree, listeners)
         self._ports_of_others = executor.ports_of_others(

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from itertools import chain
 from typing import Any
 
-from cw_snapshot.coordinator.operations.placement import Interfaces, pair_interfaces
+from cw_snapshot.coordinator.operations.placement import FIRST_EPHEMERAL_PORT, Interfaces, pair_interfaces
 from cw_snapshot.coordinator.operations.remembered_addresses import listening_ports
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -68,7 +68,7 @@ class Rerouting:
         self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
         # An address that every node has, such as docker0's, stays as it is.
         self._new = {old: new for own in self._own.values() for old, new in own.items() if old != new}
-        taken = {address for node in moves.values() for address in self._addresses[node]}
+        self._arriving = taken = {address for node in moves.values() for address in self._addresses[node]}
         self._retired = sorted(taken & set(job.former_addresses))
         self._former = {a: self._new_address(to) for a, to in job.former_addresses.items() if a not in taken}
         self._surveyed: _RoutingInputs | None = None
@@ -90,8 +90,17 @@ class Rerouting:
             if not job.first_nodes or address in self._addresses.get(job.first_nodes[tree], ())
         }
 
+    @property
+    def known_at_destinations(self) -> set[int]:
+        """The trees that stay, and that the job knows by a destination's address, on all ports or on some."""
+        job = self._job
+        leads = {to for _, address, _, to in job.redirects if address in self._arriving}
+        staying = (tree for tree, node in enumerate(job.nodes) if node not in self._moves)
+        redirected = {tree for tree in staying if leads.intersection(self._addresses[job.nodes[tree]])}
+        return redirected | set(self.displaced.values())
+
     def keep_ports(self, tree: int, listeners: Sequence[str]) -> None:
-        """Keep these TCP listeners of a :attr:`displaced` tree reachable at its first node's addresses."""
+        """Keep these TCP listeners of a tree in :attr:`known_at_destinations` reachable there."""
         self._listeners[tree] = listeners
 
     def kept_ports(self, sockets: Sockets) -> list[Redirect]:
@@ -283,7 +292,7 @@ class Rerouting:
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         before = [one for one in map(Redirect._make, self._job.redirects) if one.port]
         # A UDP redirect leads to the port's alias, which never changes.
-        yield from (r for r in before if r.kind == "udp" or r.to not in self._new)
+        yield from (r for r in before if r.kind == "udp" or not (r.to in self._new or self._is_in_the_way(r)))
         fresh, job = [], self._job
         returning = (a for a, b in zip(job.first_nodes, job.nodes, strict=False) if self._moves.get(b) == a)
         homes = {address for node in returning for address in self._addresses[node]}
@@ -300,6 +309,17 @@ class Rerouting:
                 fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
                 fresh.append(Redirect(kind, address, port, new))
         yield from fresh
+
+    def _is_in_the_way(self, redirect: Redirect) -> bool:
+        """Return whether a TCP redirect is for a closed listener, at a port that the kernel may give to a
+        listener of the arriving tree. That one would never be reached.
+        """
+        if redirect.address not in self._arriving or redirect.port < FIRST_EPHEMERAL_PORT:
+            return False
+        trees = [t for t, node in enumerate(self._job.nodes) if redirect.to in self._addresses[node]]
+        if not trees or not all(tree in self._listeners for tree in trees):  # an older agent has not said
+            return False
+        return not any(redirect.port in listening_ports(self._listeners[t], [redirect.to]) for t in trees)
 
     def _other_ports(self) -> Iterator[Redirect]:
         """Yield, with port 0, where all other TCP ports lead of the addresses that migrations have left."""

@@ -15,6 +15,8 @@ from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
+FIRST_EPHEMERAL_PORT = 32768
+"""From here on, Linux by default picks the ports of listeners that name none, such as NCCL's (ip(7))."""
 Interfaces = Mapping[str, Sequence[str]]
 """Maps the name of each of a node's network interfaces to its IP addresses, in the order in which the node
 lists them.
@@ -109,13 +111,16 @@ class Placement:
         # A connection that a restore's table redirected shows the dialled end, which no tree really has.
         sockets = [socket for tree in old for socket in tree.sockets if socket["kind"] == "tcp"]
         dialled = {socket["remote"] for socket in sockets} - {socket["local"] for socket in sockets}
+        listening = {int(one["local"].rpartition(":")[2]) for one in sockets if one["state"] == "listening"}
         found, endpoints = [], dict(self.endpoints)
         for kind, address, port, then in (*ports, *job.get("aliases", ())):
             now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
             if now and kind == "tcp" and f"{address}:{port}" in dialled:
                 endpoints[f"{address}:{port}"] = now
+            # The redirect of a closed listener would hide a new one that the kernel gives the same port.
+            is_needed = port in listening or 0 < port < FIRST_EPHEMERAL_PORT
             # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
-            if now not in (None, address) and ((kind == "tcp" and port) or address not in used):
+            if now not in (None, address) and ((kind == "tcp" and is_needed) or address not in used):
                 found.append([kind, address, port, now])
         return replace(self, redirects=found, endpoints=endpoints)
 

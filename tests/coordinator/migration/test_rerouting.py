@@ -50,6 +50,16 @@ def test_other_ports_of_a_first_node_lead_to_its_tree_while_no_other_runs_there(
     assert other_ports(job) == {"10.0.0.1": "10.0.0.5", "10.0.0.2": "10.0.0.3"}
 
 
+def test_a_closed_listeners_port_is_left_to_the_tree_that_arrives_there() -> None:
+    ports = [80, 40001, 40003]
+    job = Rerouting(JOB, {"n2": "n3"}, NODES).job_after({1: [tcp(f":::{port}") for port in ports]})
+    onto_n2 = Rerouting(job, {"n1": "n2"}, NODES)
+    assert onto_n2.known_at_destinations == {1}
+    onto_n2.keep_ports(1, [":::40003"])
+    kept = [port for _, address, port, _ in onto_n2.job_after({0: []}).redirects if address == "10.0.0.2"]
+    assert kept == [80, 40003]
+
+
 def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:
     job = moved(("n2", "n3"), ("n4", "n2"))
     old = [OldTree(node, NODES[node], []) for node in job.nodes]
