@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, primary_records
+from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, is_volatile, primary_records
 from cw_snapshot.snapshot.files.take import copy_selection
 from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath, birth_time, lost_entries
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -45,6 +45,8 @@ class OwnInputs:
         """Return whether the job has made or fetched this file, or it is named like a checkpoint."""
         is_input = record.ino and not (record.writable or record.build_id or is_volatile(record.path))
         if not is_input or record.uid != self.uid or record.mode & (stat.S_ISUID | stat.S_ISGID):
+            return False
+        if OLD_COPY.fullmatch(record.path):  # a restore has made it, and it is stored as a library
             return False
         path = PurePosixPath(record.path)
         is_checkpoint = _CHECKPOINT_FILE.search(path.name) or _CHECKPOINT_FOLDER.match(path.parent.name)
