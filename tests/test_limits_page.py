@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import calls, connections
 from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.files.take import closed_files, own_inputs
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.output.disk_reserve import RESERVE
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
@@ -87,6 +88,8 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "routers on a traced route": [probes.MAX_HOPS],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
+        "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
+        "closed files in /dev/shm and `TMPDIR`": [closed_files._MOST_FILES, closed_files._MOST_BYTES],
         "copies of libraries": [defaults.library_copies],
         "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
     }

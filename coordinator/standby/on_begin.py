@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
 from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, NotResumedError, ResumeResult, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.arrival import ArrivalWatch
@@ -47,7 +48,6 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentErr
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
-from cw_snapshot.coordinator.standby.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, UsageError

@@ -14,11 +14,11 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.same_step.injection import publish_hook
 from cw_snapshot.coordinator.open_repository import repository_url
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
+from cw_snapshot.coordinator.recovery.silence_watch import start_watch
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import SocketLimits
 from cw_snapshot.coordinator.shares.slots import SlotLimit
 from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
-from cw_snapshot.coordinator.standby.silence_watch import start_watch
 from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
