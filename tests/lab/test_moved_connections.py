@@ -90,13 +90,6 @@ def test_a_restored_job_moves_on_and_back_to_its_first_node(cluster: Cluster) ->
     mesh.move("n4", "n2")
 
 
-@pytest.mark.slow  # tests/snapshot/network/test_remembered.py has the rule
-def test_an_old_address_that_leads_to_another_trees_first_node(cluster: Cluster) -> None:
-    mesh = Mesh(cluster, "n1", "n2")
-    mesh.move("n1", "n3")
-    mesh.take_and_restore("n3,n1")
-
-
 def test_trees_that_share_a_node(cluster: Cluster, undisturbed: Losses) -> None:
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     cluster.take("--stop", "--max-pause", "60s")
