@@ -27,6 +27,8 @@ _MOST_ENTRIES = 1 << 20
 _PRESENT = 0
 """The kind of the entry that keeps the programs attached for a tree which has no addresses yet."""
 _TICKS_MASK = 0xFFFFFFFF
+_FIRST_PID_NAMESPACE = 0xEFFFFFFC
+"""The inode of the initial pid namespace (PROC_PID_INIT_INO)."""
 _Entries = dict[tuple[bytes, int, int], bytes]
 """By address, port and kind of call: the address to use."""
 
@@ -148,16 +150,25 @@ def remove_ended() -> None:
 def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
     """Delete the entries of trees that have ended, and return the others."""
     found, own_namespace = list(calls.entries(table, KEY.size, VALUE.size)), procfs.own_pid_namespace()
-    lives, kept = dict[tuple[int, int], bool](), []
+    lives, kept = dict[tuple[int, int, int], bool](), []
     for key, value in found:
         ticks, (_, init, namespace) = KEY.unpack(key)[1], VALUE.unpack(value)
-        if (init, ticks) not in lives:
-            lives[init, ticks] = _is_alive(init, ticks)
-        if lives[init, ticks] or namespace != own_namespace:  # a pid of another namespace tells us nothing
+        if (tree := (namespace, init, ticks)) not in lives:
+            lives[tree] = _is_alive(init, ticks) if namespace == own_namespace else _may_be_alive(ticks)
+        if lives[tree]:
             kept.append((key, value))
         else:
             calls.delete(table, key)
     return kept
+
+
+def _may_be_alive(ticks: int) -> bool:
+    """Judge an entry that was made in another pid namespace, as a drill's are, by its start time alone. Only
+    the machine's first namespace sees all processes.
+    """
+    if procfs.own_pid_namespace() != _FIRST_PID_NAMESPACE:
+        return True
+    return any(_is_alive(int(folder.name), ticks) for folder in procfs.PROC.glob("[0-9]*"))
 
 
 def _is_alive(pid: int, ticks: int) -> bool:
