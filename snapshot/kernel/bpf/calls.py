@@ -25,7 +25,7 @@ _LICENCE = b"Dual MIT/GPL"
 """The kernel lets only a program with a GPL-compatible licence read the current task."""
 
 
-class Hook(IntEnum):
+class CgroupHook(IntEnum):
     BIND4 = 8
     BIND6 = 9
     CONNECT4 = 10
@@ -104,7 +104,7 @@ def entries(fd: int, key_size: int, value_size: int) -> Iterator[tuple[bytes, by
         yield key, value.raw
 
 
-def attach(cgroup: int, hook: Hook, name: str, code: bytes) -> None:
+def attach(cgroup: int, hook: CgroupHook, name: str, code: bytes) -> None:
     """Load a program, and attach it beside a cgroup's others. It stays there when this process ends."""
     instructions, licence = _buffer(code), _buffer(_LICENCE)
     pointers = (ctypes.addressof(instructions), ctypes.addressof(licence))
@@ -118,7 +118,7 @@ def attach(cgroup: int, hook: Hook, name: str, code: bytes) -> None:
         os.close(program)
 
 
-def detach(cgroup: int, hook: Hook, program_id: int) -> None:
+def detach(cgroup: int, hook: CgroupHook, program_id: int) -> None:
     program = _call(_Command.PROG_GET_FD_BY_ID, struct.pack("=I", program_id))
     try:
         _call(_Command.PROG_DETACH, struct.pack("=3I", cgroup, program, hook))
@@ -126,7 +126,7 @@ def detach(cgroup: int, hook: Hook, program_id: int) -> None:
         os.close(program)
 
 
-def attached(cgroup: int, hook: Hook) -> Iterator[AttachedProgram]:
+def attached(cgroup: int, hook: CgroupHook) -> Iterator[AttachedProgram]:
     """Yield the programs that are attached to a cgroup itself."""
     ids = (ctypes.c_uint32 * _MOST_PROGRAMS)()
     _call(_Command.PROG_QUERY, struct.pack("=II8xQI", cgroup, hook, ctypes.addressof(ids), len(ids)))

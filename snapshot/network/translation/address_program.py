@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cw_snapshot.snapshot.kernel.bpf.assembler import FRAME, R0, R1, R2, R3, R6, R7, R8, Assembler
 from cw_snapshot.snapshot.kernel.bpf.btf import KernelTypes
-from cw_snapshot.snapshot.kernel.bpf.calls import Hook
+from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
 
 NAME = "cw_addresses_1"
 """The name of the programs and of their table. The number changes with the table's layout."""
@@ -39,7 +39,7 @@ _INODE, _TICKS, _ADDRESS, _PORT, _KIND, _SCRATCH = -32, -28, -24, -8, -4, -40
 _ALLOW = 1
 
 
-class Offsets(NamedTuple):
+class KernelOffsets(NamedTuple):
     """Where this kernel keeps what leads from a task to the identity of its pid namespace."""
 
     task_namespaces: int
@@ -50,7 +50,7 @@ class Offsets(NamedTuple):
     start_time: int
 
     @classmethod
-    def of(cls, types: KernelTypes) -> Offsets:
+    def of(cls, types: KernelTypes) -> KernelOffsets:
         return cls(
             types.offset("task_struct", "nsproxy"),
             types.offset("nsproxy", "pid_ns_for_children"),
@@ -68,10 +68,10 @@ def packed(address: str) -> bytes:
     return _IPV4_PREFIX + socket.inet_pton(socket.AF_INET, address)
 
 
-def assemble(hook: Hook, table: int, offsets: Offsets) -> bytes:
+def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     """Return the program for one hook. `table` is the descriptor of its map."""
-    connects = hook in (Hook.CONNECT4, Hook.CONNECT6)
-    is_ipv6 = hook in (Hook.BIND6, Hook.CONNECT6)
+    connects = hook in (CgroupHook.CONNECT4, CgroupHook.CONNECT6)
+    is_ipv6 = hook in (CgroupHook.BIND6, CgroupHook.CONNECT6)
     # Each word of the address: its offset in the call's context, and in the table's 16 bytes.
     words = [(_CALL_IPV6 + at, at) for at in range(0, 16, 4)] if is_ipv6 else [(_CALL_IPV4, 12)]
     call, namespace = R6, R7

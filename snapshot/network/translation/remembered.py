@@ -17,7 +17,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.bpf import calls
 from cw_snapshot.snapshot.kernel.bpf.btf import KERNEL_TYPES, BtfError, KernelTypes
-from cw_snapshot.snapshot.kernel.bpf.calls import Hook
+from cw_snapshot.snapshot.kernel.bpf.calls import CgroupHook
 from cw_snapshot.snapshot.network.translation import address_program
 from cw_snapshot.snapshot.network.translation.address_program import BIND, CONNECT, KEY, NAME, VALUE, packed
 from cw_snapshot.snapshot.runtimes import lookup
@@ -187,8 +187,8 @@ def _check_own_clock() -> None:
             raise UnavailableError("cw-snapshot runs in a time namespace")
 
 
-def _our_programs(root: int) -> dict[Hook, calls.AttachedProgram]:
-    return {hook: one for hook in Hook for one in calls.attached(root, hook) if one.name == NAME}
+def _our_programs(root: int) -> dict[CgroupHook, calls.AttachedProgram]:
+    return {hook: one for hook in CgroupHook for one in calls.attached(root, hook) if one.name == NAME}
 
 
 def _open_table(root: int, held: ExitStack) -> int | None:
@@ -202,8 +202,8 @@ def _attach(root: int, held: ExitStack) -> int:
     """Return the table, and attach the programs that are missing. Somebody may have been killed halfway."""
     if (table := _open_table(root, held)) is None:
         held.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
-    if missing := set(Hook) - _our_programs(root).keys():
-        offsets = address_program.Offsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
+    if missing := set(CgroupHook) - _our_programs(root).keys():
+        offsets = address_program.KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
         for hook in missing:
             calls.attach(root, hook, NAME, address_program.assemble(hook, table, offsets))
     return table
