@@ -38,9 +38,10 @@ from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 
 
 class NoQuiescePointError(CwError):
-    """The ranks did not reach a common point in their NCCL calls. Nothing was destroyed; the job runs on.
+    """The ranks did not reach a common point in their NCCL calls. The take has changed nothing in the job.
 
-    Fix: try again when all ranks train. One that evaluates or saves alone holds up the others.
+    Fix: try again when all ranks train: a rank that evaluates or saves alone holds up the others. If a
+    communicator lacks a rank that has exited, stop the job and restore its last snapshot.
     """
 
     code = "no-cut"
