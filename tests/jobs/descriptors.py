@@ -203,6 +203,9 @@ def own_status(_: Path) -> Iterator[None]:
     thread = threading.Thread(target=lambda: fds.append(os.open("/proc/thread-self/stat", os.O_RDONLY)))
     thread.start()
     thread.join()
+    # `join` returns before the kernel's thread ends, which could still take a signal that `signalfd` awaits.
+    while Path(f"/proc/self/task/{thread.native_id}").exists():
+        time.sleep(0.001)
     yield
     assert [int(os.pread(fd, 99, 0).split()[0]) for fd in fds[:2]] == [os.getpid()] * 2
     with suppress(ProcessLookupError):
