@@ -135,8 +135,10 @@ def test_the_slower_of_two_machines_does_not_give_back_the_spare(cluster, slurm)
     elsewhere = {**engine.environment, "CW_SNAPSHOT_STATE_DIR": str(engine.folder / "elsewhere")}
     assert engine.ok("recover", "train", "--to", "n3", "--json", env=elsewhere).json["recovered"]
     slower.send_signal(signal.SIGCONT)
-    # This Slurm would refuse to shrink the job, and a note would say so.
-    assert json.loads(slower.communicate()[0])["notes"] == ["another command has changed the job"]
+    # This Slurm would refuse to shrink the job, and a third note would say so.
+    changed, restored = json.loads(slower.communicate()[0])["notes"]
+    assert changed == "another command has changed the job"
+    assert restored.startswith("another machine has restored it")
     assert "n3" in slurm.run("scontrol", "show", "hostnames", slurm.facts(job)["NodeList"]).split()
 
 
