@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -29,6 +30,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.torch import Reader, Writer
 
 MODEL, TOKENS, NAME = "distilbert/distilgpt2", 64, "benchmark.checkpoints"
+DEFAULT = "cw-snapshot, without defer"
 OURS, ASYNC, TUNED, PLAIN = "cw-snapshot", "dcp.async_save", "dcp.async_save, tuned", "torch.save"
 ROWS = (
     ("stall", "ms", ASYNC, 1 / 5),
@@ -107,8 +109,10 @@ class Trial:
     def __init__(self, training: Training, way: str, folder: Path, stager: DefaultStager) -> None:
         self.training, self.way, self.folder, self.stager = training, way, folder, stager
         folder.mkdir()
-        if way == OURS:
-            self.writer = Writer(Repository.init(open_backend(str(folder), create=True)), NAME)
+        if way in (OURS, DEFAULT):
+            self.writer = Writer(
+                Repository.init(open_backend(str(folder), create=True)), NAME, defer=way == OURS
+            )
 
     def measure(self) -> dict[str, float]:
         found = {"machine_load": os.getloadavg()[0]}
@@ -122,13 +126,15 @@ class Trial:
         if self.way in (OURS, ASYNC):
             found |= self._loads()
             found["steps_lost_with_stall"] = found["steps_lost"] + found["stall"] / 1e3 / found["short_step"]
+        if self.way in (DEFAULT, ASYNC):
+            found["beside_busy_cores"] = self._beside_busy_cores()
         shutil.rmtree(self.folder)
         return found
 
     def _save(self, state: dict[str, Any], label: str) -> tuple[Future[Any] | None, Future[Any]]:
         """Return a future of the copy, if the caller must wait for that, and one of the save."""
         path = self.folder / label
-        if self.way == OURS:
+        if self.way in (OURS, DEFAULT):
             return None, dcp.async_save(state, storage_writer=self.writer, checkpoint_id=label)
         if self.way == ASYNC:
             return None, dcp.async_save(state, checkpoint_id=path)
@@ -166,6 +172,20 @@ class Trial:
         waited = self.training.step(staged)
         saved.result()
         return {"stall": 1e3 * (call + waited), "call": 1e3 * call, "until_durable": ended.result() - begun}
+
+    def _beside_busy_cores(self) -> float:
+        """Return the seconds of a blocking save while a process spins on each core, as data loaders do."""
+        state = self.training.state()
+        writer = self.writer if self.way == DEFAULT else dcp.FileSystemWriter(self.folder / "busy")
+        spinners = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in os.sched_getaffinity(0)]
+        try:
+            begun = time.monotonic()
+            dcp.save(state, storage_writer=writer)
+            return time.monotonic() - begun
+        finally:
+            for spinner in spinners:
+                spinner.kill()
+                spinner.wait()
 
     def _loads(self) -> dict[str, float]:
         found, target = {}, tree_map_only(torch.Tensor, torch.zeros_like, self.training.state())
@@ -211,13 +231,25 @@ def main() -> int:
     columns: dict[tuple[str, str], list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(dir=options.folder) as folder:
         for turn in range(1 + (3 if options.quick else 7)):
-            for way in (OURS, ASYNC, TUNED, PLAIN)[:: 1 if turn % 2 else -1]:
+            for way in (OURS, DEFAULT, ASYNC, TUNED, PLAIN)[:: 1 if turn % 2 else -1]:
                 found = Trial(training, way, Path(folder, "trial"), stager).measure()
                 report.samples.append({"way": way, "round": turn, **found})
                 if turn:  # the first allocates the buffers, and starts DCP's process
                     for name, value in found.items():
                         columns[way, name].append(value)
     stager.close()
+    report.add(
+        against(
+            "stall_by_default",
+            columns[DEFAULT, "stall"],
+            columns[ASYNC, "stall"],
+            unit="ms",
+            peer=ASYNC,
+            most=1,
+        )
+    )
+    busy = columns[DEFAULT, "beside_busy_cores"], columns[ASYNC, "beside_busy_cores"]
+    report.add(against("blocking_save_beside_busy_cores", *busy, unit="s", peer="dcp.save", most=2))
     for name, unit, peer, most in ROWS:
         row = against(name, columns[OURS, name], columns[peer, name], unit=unit, peer=peer, most=most)
         report.add(replace(row, peer="dcp.load") if name.startswith("load") else row)

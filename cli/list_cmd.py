@@ -61,11 +61,6 @@ def _tensor_row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...
 
 
 def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[str, ...]:
-    from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-
-    taken = summary_of(commit).get("take", {})
-    pages = taken.get("pages", {})
-    pause = taken.get("pause_seconds")
     return (
         commit.snapshot,
         commit.job,
@@ -73,11 +68,26 @@ def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[st
         _marks(pinned=pinned, bad=marked, recoverable=draft),
         str(commit.incarnation),
         str(len(commit.nodes)),
-        str(summary_of(commit).get("processes", "?")),
-        size_text(pages.get("seen_bytes", 0)),
-        size_text(pages.get("stored_bytes", 0)),
-        "stopped" if pause is None else f"{pause * 1e3:.0f} ms",
+        *_take_cells(commit),
     )
+
+
+def _take_cells(commit: Commit) -> tuple[str, str, str, str]:
+    from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+
+    summary = summary_of(commit)
+    try:
+        taken = summary.get("take", {})
+        pages = taken.get("pages", {})
+        pause = taken.get("pause_seconds")
+        return (
+            str(summary.get("processes", "?")),
+            size_text(pages.get("seen_bytes", 0)),
+            size_text(pages.get("stored_bytes", 0)),
+            "stopped" if pause is None else f"{pause * 1e3:.0f} ms",
+        )
+    except (AttributeError, TypeError, OverflowError):  # one handmade commit must not hide the other entries
+        return "?", "?", "?", "?"
 
 
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)

@@ -189,7 +189,13 @@ def copy_command(
                 total = total or tensor_summary(commit).get("tensor_bytes", 0)
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
                     outcomes.append(_CopyResult(ref, "copied", copier.copy(commit), kind=kind))
-            except IntegrityError as error:  # the others may be intact
+            except (IntegrityError, SnapshotNotFoundError) as error:  # the others may be intact
+                # A training frees its expired checkpoints at once, and the oldest are copied first.
+                if source.backend.head(ref.name) is None:
+                    if len(refs) == 1:
+                        raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from error
+                    note(f"note: {ref.job}/{ref.snapshot} was deleted before it was copied")
+                    continue
                 outcomes.append(_CopyResult(ref, "failed", WriteStats(), error, kind))
             except CwError as error:
                 done = [o.ref for o in outcomes if o.outcome == "copied"]

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _RETRY_SECONDS = 5.0
 _MEANINGS = {
-    ExitCode.REFUSED: "FOLDER has other weights or no room, or NAME holds snapshots",
+    ExitCode.REFUSED: "FOLDER has other weights or no room or is another user's, or NAME holds snapshots",
     ExitCode.ABORTED: "interrupted, or the command of --then failed",
     ExitCode.NOT_FOUND: "with --once: no such name or version",
     ExitCode.INTEGRITY: "with --once: the stored weights are damaged",
@@ -59,6 +59,11 @@ def weights_command() -> None:
 @click.option(
     "--every", type=parse_seconds, default="0.25s", metavar="DURATION", help="Look this often (0.25s)."
 )
+@click.option(
+    "--readers",
+    metavar="GROUP",
+    help="Let this group, or `all`, read FOLDER, for another user's engine.",
+)
 @click.argument("name")
 @click.argument("folder", type=GivenPath())
 def follow_command(
@@ -68,6 +73,7 @@ def follow_command(
     prefix: str | None,
     then: str | None,
     every: float,
+    readers: str | None,
     name: str,
     folder: Path,
 ) -> None:
@@ -82,13 +88,16 @@ def follow_command(
     cw-snapshot weights follow llama.checkpoints export --once --prefix model
     """
     from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+    from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG
     from cw_snapshot.tensors.folder import FolderCopy
     from cw_snapshot.tensors.replica import Replica, export_checkpoint
     from cw_snapshot.tensors.series import LATEST, Series
 
     if not once and (context.json or at is not None or prefix is not None):
         raise UsageError(what="--at, --prefix and --json need --once")
-    series, copy = Series(context.repository(), name, None), FolderCopy(folder, name)
+    series = Series(context.repository(), name, None)
+    # An exported checkpoint may be meant for anything, so any names will do there.
+    copy = FolderCopy(folder, name, readers, for_engine=prefix is None)
     with interruptible():
         if not once:
             newest = series.previous()
@@ -104,7 +113,7 @@ def follow_command(
             raise UsageError(what=f"--prefix is for checkpoints, and {name} holds weights")
         else:
             version = Replica(series, copy).stage(commit.snapshot).version
-        if not (copy.path / "config.json").exists():
+        if not any((copy.path / file).exists() for file in (MODEL_CONFIG, ADAPTER_CONFIG)):
             note(f"note: engines also need the model's config.json and tokenizer in {copy.path}")
         _run(then, copy.path, version)
     document = {"name": name, "id": version.id, "version": version.version, "folder": str(copy.path)}

@@ -70,7 +70,7 @@ def train(options, replicas):
     with tempfile.TemporaryDirectory() as files:
         model.config.save_pretrained(files)
         tokenizer.save_pretrained(files)
-        publisher = Publisher(options.repo, NAME, dtype=torch.bfloat16, files=files)
+        publisher = Publisher(options.repo, NAME, dtype=torch.bfloat16, files=files, keep_last=None)
 
     print("version  stored MB  applied after  reward  best sample")
     with publisher:

@@ -36,6 +36,15 @@ class ConfigDamagedError(IntegrityError):
     code = "config-damaged"
 
 
+class SpareConfigError(IntegrityError):
+    """The repository's spare/config {what}. Nothing can be read if `config` is lost as well.
+
+    Fix: copy the repository's object `config` to `spare/config`.
+    """
+
+    code = "spare-config"
+
+
 class CommitDamagedError(IntegrityError):
     """The commit {name} is damaged: {what}.
 
@@ -465,6 +474,28 @@ class MemoryBudgetError(CwError):
 
     code = "memory-budget"
     exit_code = ExitCode.USAGE
+
+
+class TooManyManifestsError(CwError):
+    """Other entries of the repository have more than {count} manifests, or more than {mib} MiB of them.
+
+    Fix: give this training a repository of its own, or run `cw-snapshot repo prune` regularly.
+
+    A training frees its expired checkpoints only after it has searched those manifests.
+    """
+
+    code = "too-many-manifests"
+    exit_code = ExitCode.REFUSED
+
+
+class EntriesChangingError(CwError):
+    """The entries of {name} were replaced {count} times before the prune had read them. Nothing was freed.
+
+    Fix: prune again. If that does not help, give the training that writes them a larger `keep_last`.
+    """
+
+    code = "entries-changing"
+    exit_code = ExitCode.ABORTED
 
 
 class PrunedMeanwhileError(CwError):

@@ -59,7 +59,7 @@ class UnsupportedValueError(CwError):
 class TensorChangedError(CwError):
     """{key} was changed outside `optimizer.step()` while it was copied in the background. Nothing was stored.
 
-    Fix: pass `defer=False`, and all tensors are copied before the call returns.
+    Fix: leave out `defer=True`, and all tensors are copied before the call returns.
     """
 
     code = "tensor-changed"
@@ -70,7 +70,7 @@ class SaveFailedError(CwError):
     """A checkpoint of {name} was not saved. The earlier ones and the training's state are unharmed.
 
     Fix: remove the cause and save again. To train on without this checkpoint, catch this error and repeat
-    the call that raised it.
+    the call that raised it, on all ranks alike.
     """
 
     code = "save-failed"
@@ -116,3 +116,46 @@ class PublishFailedError(CwError):
 
     code = "publish-failed"
     exit_code = ExitCode.LOST
+
+
+class EntryDeletedError(CwError):
+    """{entry} was deleted while it was read. What was being loaded is incomplete.
+
+    Fix: load a newer one. To keep one from the training's `keep_last`, use `cw-snapshot pin` first.
+    """
+
+    code = "entry-deleted"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class SaveMismatchError(CwError):
+    """The ranks are not making the same save. Nothing was stored.
+
+    Fix: make each call on all ranks, with the same name and `checkpoint_id`, and give each save a
+    `checkpoint_id` of its own. If a call has raised on some ranks only, the ranks are a save apart: restart.
+    """
+
+    code = "save-mismatch"
+    exit_code = ExitCode.ABORTED
+
+
+class UnsupportedTorchError(CwError):
+    """torch {version} runs `dcp.async_save` in a way that we can't follow, so nothing was stored.
+
+    Fix: use `dcp.save`, or a torch from {oldest} to {newest}. Don't pass what `Writer.stage` returns to a
+    thread of your own.
+    """
+
+    code = "unsupported-torch"
+    exit_code = ExitCode.REFUSED
+
+
+class UnmergedAdapterError(CwError):
+    """The weights have an adapter's names, such as {name}. An engine would find none of its own there.
+
+    Fix: publish the merged weights under the base model's names. Or publish only
+    `peft.get_peft_model_state_dict(model)`, with `files` that have adapter_config.json and no config.json.
+    """
+
+    code = "unmerged-adapter"
+    exit_code = ExitCode.REFUSED

@@ -11,6 +11,8 @@ from __future__ import annotations
 import errno
 import fcntl
 import json
+import logging
+import math
 import mmap
 import os
 import re
@@ -21,17 +23,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 import numpy as np
 
+from cw_snapshot.storage.backends.safe_open import descriptor_path
 from cw_snapshot.storage.documents import JsonFields, parse_object
-from cw_snapshot.tensors.errors import WeightsFolderError
+from cw_snapshot.tensors.engine_names import EngineNames, adapter_names, is_adapter, unmerged_adapter_name
+from cw_snapshot.tensors.errors import TensorsDamagedError, UnmergedAdapterError, WeightsFolderError
+from cw_snapshot.tensors.folder_access import FolderReaders, open_own_folder
 from cw_snapshot.tensors.following import Arrays, WeightsVersion
 from cw_snapshot.tensors.host_memory import file_system_of, require_memory
 from cw_snapshot.tensors.layout import DTYPES, Piece
+from cw_snapshot.tensors.streams import parsing
 
 MODEL = "model.safetensors"
+ADAPTER = "adapter_model.safetensors"
+"""Where PEFT and the engines look for an adapter. It is a link to `MODEL`."""
 _SPARE, _NEXT, _LOCK = ".previous", ".next", ".lock"
 _WITH_LEASES = ("tmpfs", "ext4", "xfs")
 """Where a lease tells whether a file is mapped. overlayfs grants one although it is."""
@@ -40,7 +48,9 @@ _METADATA_ROOM = 512
 """The bytes of a header that are kept for the version, so that another fits in the same place."""
 _METADATA = re.compile(rb'\{"__metadata__":(\{[^{}]*\})')
 _FILE_NAME = re.compile(r"\w[\w.+ -]{0,199}", re.ASCII)
-_WEIGHTS = re.compile(r".*\.(safetensors|bin|pt|pth|gguf)(\.index\.json)?")
+_WEIGHTS = re.compile(r".*\.(safetensors|bin|pt|pth|gguf|h5|msgpack|onnx|ot|tflite)(\.index\.json)?")
+
+_log = logging.getLogger("cw_snapshot")
 
 
 def is_small_file(name: str) -> bool:
@@ -61,127 +71,250 @@ def read_version(file: Path) -> WeightsVersion | None:
 
 
 class _FileLayout:
-    """Where a safetensors file has these tensors. The widest elements come first, so all are aligned."""
+    """Where these tensors lie behind a safetensors file's header. The widest elements come first, so all are
+    aligned.
+    """
 
     def __init__(self, tensors: Sequence[Piece]) -> None:
         ordered = sorted(tensors, key=lambda tensor: (-tensor.width, tensor.name))
         ends = list(accumulate((tensor.nbytes for tensor in ordered), initial=0))
         self._places = dict(zip(ordered, ends, strict=False))
-        table = {
-            tensor.name: {
-                "dtype": DTYPES[tensor.dtype].safetensors,
-                "shape": tensor.shape,
-                "data_offsets": [at, at + tensor.nbytes],
-            }
-            for tensor, at in self._places.items()
-        }
-        self._table = table
-        self._start = _LENGTH.size + _METADATA_ROOM + len(_json(table))
-        self._start += -self._start % mmap.PAGESIZE
-        self.size = self._start + ends[-1]
+        self.data_size = ends[-1]
 
-    def header(self, version: WeightsVersion) -> bytes:
-        metadata = {
-            f"cw_snapshot_{key}": "" if value is None else str(value) for key, value in vars(version).items()
-        }
-        text = _json({"__metadata__": {"format": "pt", **metadata}, **self._table})
-        return _LENGTH.pack(self._start - _LENGTH.size) + text.ljust(self._start - _LENGTH.size)
+    def new_header(self, names: EngineNames) -> bytes:
+        """Return a header that names no version yet. Raises ValueError if two tensors get one name."""
+        table: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+        for tensor, at in self._places.items():
+            start = at
+            for name, shape in names.parts_of(tensor):
+                if name in table:
+                    raise ValueError(f"two tensors would be called {name[:200]!r}")
+                end = start + math.prod(shape) * tensor.width
+                table[name] = {
+                    "dtype": DTYPES[tensor.dtype].safetensors,
+                    "shape": shape,
+                    "data_offsets": [start, end],
+                }
+                start = end
+        text = _json(table)
+        size = _LENGTH.size + _METADATA_ROOM + len(text)
+        size += -size % mmap.PAGESIZE
+        return _LENGTH.pack(size - _LENGTH.size) + text.ljust(size - _LENGTH.size)
 
-    def map(self, file: Path, access: int) -> Arrays:
-        with file.open("r+b" if access == mmap.ACCESS_WRITE else "rb") as stream:
-            data = np.frombuffer(mmap.mmap(stream.fileno(), self.size, access=access), np.uint8)
-        return {tensor: data[self._start + at :][: tensor.nbytes] for tensor, at in self._places.items()}
+    def fits(self, stream: BinaryIO) -> bool:
+        return os.fstat(stream.fileno()).st_size == _header_size(stream) + self.data_size
+
+    def map(self, stream: BinaryIO, access: int) -> Arrays:
+        start = _header_size(stream)
+        data = np.frombuffer(mmap.mmap(stream.fileno(), start + self.data_size, access=access), np.uint8)
+        return {tensor: data[start + at :][: tensor.nbytes] for tensor, at in self._places.items()}
+
+
+def _header_size(stream: BinaryIO) -> int:
+    (length,) = _LENGTH.unpack(os.pread(stream.fileno(), _LENGTH.size, 0))
+    return _LENGTH.size + int(length)
+
+
+def _write_version(stream: BinaryIO, version: WeightsVersion) -> None:
+    """Replace the metadata in a file's header. The table of tensors stays as the keyframe has made it."""
+    size = _header_size(stream)
+    text = os.pread(stream.fileno(), size - _LENGTH.size, _LENGTH.size)
+    found = _METADATA.match(text)
+    assert found
+    metadata = {
+        f"cw_snapshot_{key}": "" if value is None else str(value) for key, value in vars(version).items()
+    }
+    changed = text[: found.start(1)] + _json({"format": "pt", **metadata}) + text[found.end(1) :].rstrip()
+    stream.seek(_LENGTH.size)
+    stream.write(changed.ljust(len(text)))
+    stream.flush()
 
 
 def _json(document: Mapping[str, Any]) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
-class FolderCopy:
-    """A `WeightsCopy` in a folder, for the weights called `name`. Use it within `locked`."""
+def _open(file: Path, mode: str) -> BinaryIO:
+    """Open a file of the folder, and never through a link. A new one is private."""
+    return cast(
+        BinaryIO, open(file, mode, opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, 0o600))
+    )
 
-    def __init__(self, folder: str | os.PathLike[str], name: str) -> None:
-        self.path, self._name = Path(folder).expanduser().absolute(), name
-        self._model, self._spare, self._next = (self.path / one for one in (MODEL, _SPARE, _NEXT))
-        self._layout = _FileLayout(())
+
+class FolderCopy:
+    """A `WeightsCopy` in a folder, for the weights called `name`. Use it within `locked`.
+
+    :param readers: a group, or "all", that may read the folder too.
+    :param for_engine: refuse weights that no engine can read. A `Follower` can still apply those.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        name: str,
+        readers: str | int | None = None,
+        *,
+        for_engine: bool = False,
+    ) -> None:
+        self.path = Path(folder).expanduser().absolute()
+        self._name = name
+        self._readers = FolderReaders.named(readers)
+        self._for_engine = for_engine
+        self._admitted = False
+        self._files: Mapping[str, bytes] = {}
+        self._held: Path | None = None
+        """Within `locked`, a path to the folder that was checked, whatever happens to its name."""
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Wait for other processes that follow into this folder: a host fetches each version once.
 
-        :raises WeightsFolderError: the folder has other weights, or can't be written.
+        :raises WeightsFolderError: the folder has other weights, is another user's, or can't be written.
         """
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
-            self._refuse_other_weights()
-            with (self.path / _LOCK).open("ab") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                try:
-                    yield
-                finally:
-                    self._next.unlink(missing_ok=True)
-                    fcntl.flock(lock, fcntl.LOCK_UN)  # a child may have inherited the descriptor
+            with self._opened(create=True) as folder:
+                self._held = folder
+                self._refuse_other_weights()
+                with _open(folder / _LOCK, "ab") as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                    try:
+                        self._admit_readers()
+                        yield
+                    finally:
+                        (folder / _NEXT).unlink(missing_ok=True)
+                        fcntl.flock(lock, fcntl.LOCK_UN)  # a child may have inherited the descriptor
         except OSError as error:
-            fix = "give a folder that you may write to"
+            fix = "give a folder that you may write to, and as readers a group that you are in"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 fix = "give a folder with room for the weights twice"
-            raise WeightsFolderError(folder=self.path, what=str(error), fix=fix) from error
+            raise WeightsFolderError(folder=self.path, what=error.strerror or str(error), fix=fix) from error
+        finally:
+            self._held = None
 
     @property
     def version(self) -> WeightsVersion | None:
-        """What `model.safetensors` is now."""
-        return read_version(self._model)
+        """What `model.safetensors` is now. This needs no lock."""
+        with suppress(FileNotFoundError, NotADirectoryError), self._opened(create=False) as folder:
+            return read_version(folder / MODEL)
+        return None
 
     def states(self) -> Sequence[str]:
-        found = (read_version(self._spare) if _is_unused(self._spare) else None, self.version)
+        spare = self._file(_SPARE)
+        found = (read_version(spare) if _is_unused(spare) else None, read_version(self._file(MODEL)))
         return [version.state for version in found if version]
 
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
-        layout, version = _FileLayout(tensors), self.version
-        if version and version.state == state and self._model.stat().st_size == layout.size:
-            return layout.map(self._model, mmap.ACCESS_COPY)
-        return None
+        version = read_version(self._file(MODEL))
+        if version is None or version.state != state:
+            return None
+        layout = _FileLayout(tensors)
+        with _open(self._file(MODEL), "rb") as stream:
+            return layout.map(stream, mmap.ACCESS_COPY) if layout.fits(stream) else None
 
-    def begin(self, state: str | None, tensors: Sequence[Piece]) -> Arrays:
+    def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
+        layout = _FileLayout(tensors)
+        header = self._new_header(layout, tensors, files) if state is None else b""
+        self._files = files
+        spare, following = self._file(_SPARE), self._file(_NEXT)
+        following.unlink(missing_ok=True)
+        spare_version = read_version(spare)
+        # Once it has another name, a process that is killed leaves nothing that passes for a version.
+        if spare_version and spare_version.state == state and _is_unused(spare):
+            spare.rename(following)
+        else:
+            spare.unlink(missing_ok=True)
+            if file_system_of(following.parent) == "tmpfs":
+                require_memory(layout.data_size, f"the weights in {self.path}")
+            with _open(following, "xb") as stream:
+                stream.write(header)
+            if state is not None:
+                shutil.copyfile(self._file(MODEL), following)
+        with _open(following, "r+b") as stream:
+            if state is not None and not layout.fits(stream):
+                raise TensorsDamagedError(entry=str(self.path), what="its file has a wrong size")
+            # A full disk would otherwise kill the process with SIGBUS.
+            os.posix_fallocate(stream.fileno(), 0, _header_size(stream) + layout.data_size)
+            return layout.map(stream, mmap.ACCESS_WRITE)
+
+    def finish(self, version: WeightsVersion) -> None:
+        model, following = self._file(MODEL), self._file(_NEXT)
+        with _open(following, "r+b") as stream:
+            _write_version(stream, version)
+            self._readers.admit(stream.fileno())
+            os.fsync(stream.fileno())
+        for name, data in self._files.items():
+            if is_small_file(name):
+                self._write_small_file(name, data)
+        if is_adapter(self._files) and not self._file(ADAPTER).is_symlink():
+            self._file(ADAPTER).symlink_to(MODEL)
+        if version.version is not None and file_system_of(model.parent) in _WITH_LEASES:
+            with suppress(FileNotFoundError):  # the first version
+                os.link(model, self._file(_SPARE))
+        following.rename(model)
+
+    @contextmanager
+    def _opened(self, *, create: bool) -> Iterator[Path]:
+        descriptor = open_own_folder(self.path, create=create)
+        try:
+            yield descriptor_path(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def _file(self, name: str) -> Path:
+        assert self._held, "the folder is not locked"
+        return self._held / name
+
+    def _new_header(self, layout: _FileLayout, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> bytes:
         if odd := next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None):
             what = f"safetensors has no {odd.dtype}, the dtype of {odd.name!r}"
             raise WeightsFolderError(
                 folder=self.path, what=what, fix="load it with a Reader, or a Follower without a folder"
             )
-        self._layout = _FileLayout(tensors)
-        self._next.unlink(missing_ok=True)
-        spare = read_version(self._spare)
-        # Once it has another name, a process that is killed leaves nothing that passes for a version.
-        if spare and spare.state == state and _is_unused(self._spare):
-            self._spare.rename(self._next)
-        else:
-            self._spare.unlink(missing_ok=True)
-            if file_system_of(self.path) == "tmpfs":
-                require_memory(self._layout.size, f"the weights in {self.path}")
-            if state is not None:
-                shutil.copyfile(self._model, self._next)
-        with self._next.open("ab") as stream:
-            stream.truncate(self._layout.size)
-            # A full disk would otherwise kill the process with SIGBUS.
-            os.posix_fallocate(stream.fileno(), 0, self._layout.size)
-        return self._layout.map(self._next, mmap.ACCESS_WRITE)
+        in_memory = {tensor.name for tensor in tensors}
+        if self._for_engine and (unmerged := unmerged_adapter_name(sorted(in_memory), files)):
+            raise UnmergedAdapterError(name=unmerged[:200])
+        with parsing(self._name):
+            names = adapter_names(tensors) if is_adapter(files) else EngineNames.among(files)
+        if unconverted := sorted(in_memory.intersection(names.unconverted)):
+            _log.warning(
+                "%d tensors in %s, such as %r, are not as save_pretrained writes them. transformers reads "
+                "them; check that another engine does.",
+                len(unconverted),
+                self.path,
+                unconverted[0][:200],
+            )
+        try:
+            return layout.new_header(names)
+        except ValueError as error:
+            fix = "publish one adapter, or one model, under a name"
+            raise WeightsFolderError(folder=self.path, what=str(error), fix=fix) from None
 
-    def finish(self, version: WeightsVersion, files: Mapping[str, bytes]) -> None:
-        with self._next.open("r+b") as stream:
-            stream.write(self._layout.header(version))
-            stream.flush()
-            os.fsync(stream.fileno())
-        for name, data in files.items():
-            if is_small_file(name):
-                (temporary := self.path / ".file").write_bytes(data)
-                temporary.rename(self.path / name)
-        if version.version is not None and file_system_of(self.path) in _WITH_LEASES:
-            with suppress(FileNotFoundError):  # the first version
-                os.link(self._model, self._spare)
-        self._next.rename(self._model)
+    def _write_small_file(self, name: str, data: bytes) -> None:
+        temporary = self._file(".file")
+        temporary.unlink(missing_ok=True)
+        with _open(temporary, "xb") as stream:
+            stream.write(data)
+            self._readers.admit(stream.fileno())
+        temporary.rename(self._file(name))
+
+    def _admit_readers(self) -> None:
+        """Open the folder to the readers, and what a follower without them has left in it."""
+        if self._readers.private or self._admitted:
+            return
+        folder = self._file(MODEL).parent
+        for file in (folder, *folder.iterdir()):
+            if file == folder or (not file.is_symlink() and (file.name == MODEL or is_small_file(file.name))):
+                descriptor = os.open(file, os.O_PATH)
+                try:
+                    self._readers.admit(descriptor)
+                finally:
+                    os.close(descriptor)
+        self._admitted = True
 
     def _refuse_other_weights(self) -> None:
-        for file in self.path.iterdir():
+        for file in self._file(MODEL).parent.iterdir():
+            if file.name == ADAPTER and file.is_symlink() and file.readlink() == Path(MODEL):
+                continue
             if file.name.endswith((".safetensors", ".safetensors.index.json")):
                 version = read_version(file) if file.name == MODEL else None
                 if version is None or version.name != self._name:

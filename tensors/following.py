@@ -54,12 +54,14 @@ class WeightsCopy(Protocol):
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
         """Return the tensors if this is their state now."""
 
-    def begin(self, state: str | None, tensors: Sequence[Piece]) -> Arrays:
+    def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
         """Return tensors to change, with one of `states`, or with any content for None. Until `finish` they
         count as no state.
+
+        :param files: with None, the keyframe's small files.
         """
 
-    def finish(self, version: WeightsVersion, files: Mapping[str, bytes]) -> None:
+    def finish(self, version: WeightsVersion) -> None:
         """Note what they are now."""
 
 
@@ -76,7 +78,7 @@ class MemoryCopy:
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
         return self._arrays if state == self._state and set(tensors) == self._arrays.keys() else None
 
-    def begin(self, state: str | None, tensors: Sequence[Piece]) -> Arrays:
+    def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
         self._state = None
         if set(tensors) != self._arrays.keys():
             self._arrays = {}
@@ -84,7 +86,7 @@ class MemoryCopy:
             self._arrays = {tensor: np.empty(tensor.nbytes, np.uint8) for tensor in tensors}
         return self._arrays
 
-    def finish(self, version: WeightsVersion, files: Mapping[str, bytes]) -> None:
+    def finish(self, version: WeightsVersion) -> None:
         self._state = version.state
 
 
@@ -143,17 +145,18 @@ class VersionReader:
         batches = _batches(patches)
         # Before the copy is touched, so that a store which does not answer costs no keyframe later.
         fetched = self._fetch(next(batches))
-        arrays, files = copy.begin(state, self.tensors), {}
         if state is None:
             keyframe = self._entry(self._chain.links[0])
+            arrays = copy.begin(None, self.tensors, keyframe.ranks[0].files())
             keyframe.read(arrays)
-            files = keyframe.ranks[0].files()
+        else:
+            arrays = copy.begin(state, self.tensors, {})
         for batch in batches:
             self._patch(arrays, fetched)
             fetched.clear()
             fetched = self._fetch(batch)
         self._check(arrays, fetched)
-        copy.finish(self.version, files)
+        copy.finish(self.version)
 
     def _entry(self, link: Link) -> Entry:
         if link == self._chain.links[-1]:

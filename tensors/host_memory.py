@@ -24,6 +24,11 @@ def require_memory(nbytes: int, purpose: str, root: Path = Path("/")) -> None:
         raise HostMemoryError(needed_mib=needed, purpose=purpose, limit=limit, free_mib=max(free, 0) >> 20)
 
 
+def free_memory() -> int:
+    """Return the bytes that the machine and each of this process's cgroups leave."""
+    return min(_free_bytes(Path("/")))[0]
+
+
 def file_system_of(folder: Path) -> str:
     """Return the type of a folder's file system, or "" if it is not known. Files in a "tmpfs" take host
     memory.

@@ -125,13 +125,13 @@ def encode_piece(piece: Piece) -> dict[str, Any]:
 
 def parse_piece(fields: JsonFields) -> Piece:
     """Return the piece that `encode_piece` was given. Anything else raises ValueError."""
-    piece = Piece.of_whole(fields.text("name"), fields.text("dtype"), _numbers(fields, "shape"))
+    piece = Piece.of_whole(fields.text("name"), fields.text("dtype"), parse_shape(fields, "shape"))
     if piece.dtype not in DTYPES:
         raise ValueError(f"the dtype {piece.dtype[:80]!r} is unknown")
     if math.prod(max(size, 1) for size in piece.shape) * piece.width > MAX_TENSOR_SIZE:
         raise ValueError(f"{piece.name[:80]!r} is too large")
     if fields.optional_sequence("sizes"):
-        piece = replace(piece, offsets=_numbers(fields, "offsets"), sizes=_numbers(fields, "sizes"))
+        piece = replace(piece, offsets=parse_shape(fields, "offsets"), sizes=parse_shape(fields, "sizes"))
         # An empty shard may begin behind the end.
         inside = all(end <= size for end, size in zip(piece._ends(), piece.shape, strict=True))
         if piece.nbytes and not inside:
@@ -139,7 +139,7 @@ def parse_piece(fields: JsonFields) -> Piece:
     return piece
 
 
-def _numbers(fields: JsonFields, key: str) -> Shape:
+def parse_shape(fields: JsonFields, key: str) -> Shape:
     values = fields.sequence(key)
     if len(values) > MAX_DIMENSIONS or not all(type(n) is int and 0 <= n <= MAX_TENSOR_SIZE for n in values):
         raise ValueError(f'field "{key}" is no shape')

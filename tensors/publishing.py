@@ -8,6 +8,7 @@ that replicas can't have.
 from __future__ import annotations
 
 import secrets
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -16,20 +17,27 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from cw_snapshot.storage.backends.layout import digest_of
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.trash import Stopwatch
 from cw_snapshot.storage.errors import PrunedMeanwhileError
+from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 from cw_snapshot.storage.write.safe_commit import NodeChecks
 from cw_snapshot.tensors.chain import Chain, Link
 from cw_snapshot.tensors.errors import OtherRankError, TensorMismatchError
-from cw_snapshot.tensors.host_memory import require_memory
+from cw_snapshot.tensors.host_memory import free_memory, require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece, whole_tensors
 from cw_snapshot.tensors.patches import PatchEncoder, digest
 from cw_snapshot.tensors.series import Series
-from cw_snapshot.tensors.streams import THREADS, RankManifest, Stopwatch, write_rank
+from cw_snapshot.tensors.streams import THREADS, RankManifest, write_rank
 
 AllGather = Callable[[Any], list[Any]]
 """Gives each rank's value to all ranks, in their order."""
 _Result = TypeVar("_Result")
+_KEYFRAME_TRIES = 3
+_CHECKED_PATCH = 64 << 20
+"""The size of a rank's pieces from which the memory for their patches is checked."""
 
 
 @dataclass(frozen=True)
@@ -110,6 +118,11 @@ class VersionWriter:
         self._copies: dict[Piece, ByteArray] = {}
         self._base: _Base | None = None
         self._ids: list[str] = []
+        self._version = 0
+        self._chain_packs: set[str] = set()
+        """On rank 0, the names of the packs that the chain needs."""
+        self._marks_read = Stopwatch()
+        """On rank 0, runs since the chain was last known not to be marked for deletion."""
         self._encoders = [PatchEncoder() for _ in range(THREADS)]
 
     def publish(self, get_pieces: Callable[[], Mapping[Piece, ByteArray]], version: int) -> str:
@@ -136,32 +149,58 @@ class VersionWriter:
             self._base = self._on_first(
                 lambda: self._commit_patch(base, written, version, listing.result(), watch)
             )
+        self._version = version
+        if base and self._base and self._on_first(partial(self._withdraw_if_unsafe, base.id, self._base.id)):
+            self._base = None
         if self._base is None:
-            self._base = self._publish_keyframe(pieces, version, base)
+            self._copy_pieces(pieces)
+            self._base = self._publish_keyframe(base)
         return self._base.id
 
     def maintain(self) -> None:
         """Do what no replica waits for: delete old versions, and store a keyframe if one is due."""
         base, self._base = self._base, None
         assert base is not None
-        self._on_first(lambda: self._series.expire(self._ids, self._keep_last))
+        self._on_first(lambda: self._series.retention.keep_last(self._ids, self._keep_last))
         if base.chain.keyframe_due:
             since = Stopwatch()
             ranks = self._on_all(partial(self._write_keyframe, base))
             keyframe = _link(ranks, _tensor_bytes(ranks), base.chain.links[-1].state)
             base = _Base(base.id, Chain((keyframe,), base.id), ranks, since)
+            self._begin_chain(ranks, since)
         self._base = base
 
-    def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest:
-        def encode(piece: Piece) -> tuple[ByteArray, str]:
+    def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest | None:
+        """Return None if the patches might not fit into memory. A keyframe needs no more than the copies."""
+        total = sum(piece.nbytes for piece in self._copies)
+        room = free_memory() // 2 if total >= _CHECKED_PATCH else total
+        # A patch counts with its piece's size until it is made.
+        sizes = dict.fromkeys(self._copies, 0)
+        taken = 0
+        lock = threading.Lock()
+
+        def take(piece: Piece, nbytes: int) -> bool:
+            nonlocal taken
+            with lock:
+                taken += nbytes - sizes[piece]
+                sizes[piece] = nbytes
+                return total <= room or taken <= room
+
+        def encode(piece: Piece) -> tuple[ByteArray, str] | None:
+            if not take(piece, piece.nbytes):
+                return None
             encoder, copy = self._encoders.pop(), self._copies[piece]
             try:
-                return encoder.advance(copy, pieces[piece], piece.width), digest(pieces[piece])
+                patch = encoder.advance(copy, pieces[piece], piece.width)
             finally:
                 self._encoders.append(encoder)
+            take(piece, len(patch))
+            return patch, digest(pieces[piece])
 
         with ThreadPoolExecutor(THREADS) as pool:
-            results = list(pool.map(encode, self._copies))
+            results = list(filter(None, pool.map(encode, self._copies)))
+        if len(results) < len(self._copies):
+            return None
         patches = {piece: patch for piece, (patch, _) in zip(self._copies, results, strict=True)}
         values = self._values([found for _, found in results])
         return write_rank(self._series.repository, self._rank, patches, values, history=None)
@@ -170,9 +209,9 @@ class VersionWriter:
         self, base: _Base, ranks: Sequence[RankManifest], version: int, ids: list[str], watch: Stopwatch
     ) -> _Base | None:
         """Return None if a prune may have deleted a part of the chain."""
-        # Data that a commit names is safe for at least an hour after that commit is deleted.
-        if base.id not in ids:
+        if base.id not in ids or self._chain_is_marked(base.chain):
             return None
+        self._chain_packs.update(*(rank.packs for rank in ranks))
         checks = None
         if base.since or watch.late:
             intact = all(rank.intact for rank in base.keyframe) and not (base.since or watch).late
@@ -184,23 +223,72 @@ class VersionWriter:
         except PrunedMeanwhileError:
             return None
 
-    def _publish_keyframe(self, pieces: Mapping[Piece, ByteArray], version: int, base: _Base | None) -> _Base:
-        self._layout, watch = RankLayout.of(pieces), Stopwatch()
-        shares, self._aliases = divide(self._all_gather(self._layout))
+    def _chain_is_marked(self, chain: Chain) -> bool:
+        """Return whether a prune has given up a part of the chain, as far as that matters yet.
 
-        def write() -> RankManifest:
-            if list(self._copies) != (own := shares[self._rank]):
+        A prune that has missed our commits may do so. It deletes no sooner than an hour later, so the marks
+        are read only from time to time.
+        """
+        if not self._marks_read.late:
+            return False
+        self._marks_read = Stopwatch()
+        repository = self._series.repository
+        entries = trash.read_trash(repository.backend, repository.cipher)
+        manifests = {node.digest for node in chain.nodes}
+        packs = set(map(digest_of, self._chain_packs))
+        return any(entry.damage or entry.packs & packs or entry.manifests & manifests for entry in entries)
+
+    def _begin_chain(self, keyframe: Sequence[RankManifest], since: Stopwatch) -> None:
+        self._chain_packs = {pack for rank in keyframe for pack in rank.packs} if self._rank == 0 else set()
+        self._marks_read = since
+
+    def _copy_pieces(self, pieces: Mapping[Piece, ByteArray]) -> None:
+        """Divide the pieces among the ranks, and make this rank's copies equal to its share."""
+        self._layout = RankLayout.of(pieces)
+        shares, self._aliases = divide(self._all_gather(self._layout))
+        own = shares[self._rank]
+
+        def copy_own() -> None:
+            if list(self._copies) != own:
                 self._copies = {}
                 require_memory(sum(piece.nbytes for piece in own), "a copy of the weights last published")
                 self._copies = {piece: np.empty(piece.nbytes, np.uint8) for piece in own}
             for piece, copy in self._copies.items():
                 copy[:] = pieces[piece]
-            return self._write_keyframe(base)
 
-        ranks = self._on_all(write)
+        self._on_all(copy_own)
+
+    def _publish_keyframe(self, base: _Base | None) -> _Base:
+        """Store the copies as a version. If a prune takes them before the commit, as while the job waited to
+        be restored, store them again.
+        """
+        for _ in range(_KEYFRAME_TRIES):
+            watch = Stopwatch()
+            ranks = self._on_all(partial(self._write_keyframe, base))
+            if published := self._on_first(partial(self._commit_keyframe, ranks, watch)):
+                self._begin_chain(ranks, watch)
+                return published
+        raise PrunedMeanwhileError(what=f"a prune has taken the data of {_KEYFRAME_TRIES} tries")
+
+    def _commit_keyframe(self, ranks: Sequence[RankManifest], watch: Stopwatch) -> _Base | None:
+        ids = self._series.ids()
         checks = NodeChecks(packs_exist=all(rank.intact for rank in ranks) and not watch.late)
         chain = Chain((_link(ranks, _tensor_bytes(ranks)),))
-        return self._on_first(lambda: self._commit(self._series.ids(), chain, ranks, version, checks))
+        try:
+            return self._commit(ids, chain, ranks, self._version, checks)
+        except PrunedMeanwhileError:
+            return None
+
+    def _withdraw_if_unsafe(self, patched_id: str, new_id: str) -> bool:
+        """Delete the new version if the one that it patches is gone, and return whether it was.
+
+        Whoever has deleted that one may not have seen our commit, and frees the chain.
+        """
+        backend, name = self._series.repository.backend, self._series.name
+        if backend.head(SnapshotRef(name, patched_id).name) is not None:
+            return False
+        backend.delete(SnapshotRef(name, new_id).name)
+        return True
 
     def _write_keyframe(self, base: _Base | None) -> RankManifest:
         """Store the copies, without the chunks that the last keyframe has, such as frozen layers."""

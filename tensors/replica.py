@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
-from cw_snapshot.storage.errors import SnapshotNotFoundError
+from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.tensors.errors import EntryDeletedError
 from cw_snapshot.tensors.folder import FolderCopy
 from cw_snapshot.tensors.following import Arrays, MemoryCopy, VersionReader, WeightsVersion
 from cw_snapshot.tensors.layout import unwrapped_names
@@ -39,16 +40,23 @@ class Replica:
     def stage(self, which: str = LATEST) -> StagedWeights:
         """Fetch a version. `which` is as for `Series.find`."""
         with self._locked():
-            return self._stage(self._series.find(which))
+            while True:
+                with suppress(EntryDeletedError):  # `find` then gives a newer one, or says that there is none
+                    return self._stage(self._series.find(which))
 
     def stage_other_than(self, id_: str | None) -> StagedWeights | None:
         """Fetch the newest version, unless there is none or it has this id. That answer takes one request."""
         # Looking within the lock keeps a process from putting an older version over another's newer one.
         with self._locked():
-            for newest in self._series.ids()[-1:]:
-                if newest != id_:
-                    with suppress(SnapshotNotFoundError):  # deleted since the listing
-                        return self._stage(self._series.read(newest))
+            ids = self._series.ids()
+            if not ids or ids[-1] == id_:
+                return None
+            newest = next(self._series.newest_first(ids), None)
+            if isinstance(newest, IntegrityError):
+                raise newest
+            if newest and newest.snapshot != id_:
+                with suppress(EntryDeletedError):
+                    return self._stage(newest)
         return None
 
     def is_intact(self, staged: StagedWeights) -> bool:
@@ -60,8 +68,9 @@ class Replica:
 
     def _stage(self, commit: Commit) -> StagedWeights:
         require_kind(commit, EntryKind.WEIGHTS)
-        reader = VersionReader(self._series, commit)
-        reader.update(self._copy)
+        with self._series.reading(commit):
+            reader = VersionReader(self._series, commit)
+            reader.update(self._copy)
         arrays = self._copy.holding(reader.version.state, reader.tensors)
         assert arrays is not None
         return StagedWeights(reader.version, arrays, reader.aliases)
@@ -75,7 +84,8 @@ def export_checkpoint(
     Nothing in a checkpoint says which tensors are the model's, and transformers only warns of wrong names. So
     the caller must say it.
     """
-    entry = series.open(commit)
+    with series.reading(commit):
+        entry = series.open(commit)
     stem = prefix.removesuffix(".") + "." if prefix else ""
     names = unwrapped_names([name.removeprefix(stem) for name in entry.tensors if name.startswith(stem)])
     chosen = {
@@ -89,8 +99,8 @@ def export_checkpoint(
             "--prefix KEY, or give --prefix '' for all"
         )
     version = WeightsVersion(commit.job, commit.snapshot, None, "checkpoint")
-    with folder.locked():
-        arrays = folder.begin(None, list(chosen))
+    with folder.locked(), series.reading(commit):
+        arrays = folder.begin(None, list(chosen), {})
         entry.read({chosen[tensor]: data for tensor, data in arrays.items()})
-        folder.finish(version, {})
+        folder.finish(version)
     return version

@@ -6,21 +6,23 @@ newest entry, and no commit has to be read for that.
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.catalog import owners, pins
+from cw_snapshot.storage.catalog import owners
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, require_kind
 from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS, Repository
+from cw_snapshot.storage.catalog.trash import Stopwatch
 from cw_snapshot.storage.encryption.keys import KeyFile, Passphrase, WrappingSecret
-from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, StoreNotPermittedError
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, WrongKindError
 from cw_snapshot.storage.format.commit import (
     Commit,
     NodeManifest,
@@ -33,14 +35,17 @@ from cw_snapshot.storage.format.commit import (
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 from cw_snapshot.storage.write.safe_commit import NodeChecks, add_commit_safely
 from cw_snapshot.tensors.entries import Entry
-from cw_snapshot.tensors.errors import NoEntryError
+from cw_snapshot.tensors.errors import EntryDeletedError, NoEntryError
 from cw_snapshot.tensors.layout import ByteArray, Piece
-from cw_snapshot.tensors.streams import RankManifest, Stopwatch, write_rank
+from cw_snapshot.tensors.retention import SeriesRetention
+from cw_snapshot.tensors.streams import RankManifest, write_rank
 
 LATEST = "latest"
 RepositoryLike = str | os.PathLike[str] | Repository
 _ID_STEP = 1 << 12
 """The largest step between two ids of one second. It is random, so that two writers seldom take the same."""
+
+_log = logging.getLogger("cw_snapshot")
 
 
 def next_id(newest: str | None, now: datetime) -> str:
@@ -103,6 +108,7 @@ class Series:
             repository = Repository.open(os.fspath(repository), _keys(key_file, passphrase))
         self.repository, self.name = repository, name
         self._kinds = (kind,) if kind else (EntryKind.CHECKPOINT, EntryKind.WEIGHTS)
+        self.retention = SeriesRetention(repository, name, self._kinds[0])
         self._written: Stopwatch | None = None
         """Runs since this process began to store its part of the next checkpoint."""
 
@@ -117,19 +123,65 @@ class Series:
         label: labels repeat when a trainer is rolled back.
 
         :raises NoEntryError: there is none.
-        :raises WrongKindError: the name holds something else.
+        :raises WrongKindError: the name holds only something else.
+        :raises IntegrityError: a damaged commit that nobody has marked may be the one that is meant.
         """
-        for id_ in [which] if is_snapshot_id(which) else reversed(self.ids()):
-            with suppress(SnapshotNotFoundError):  # deleted since the listing
+        if is_snapshot_id(which):
+            try:
+                return self.read(which)
+            except SnapshotNotFoundError:
+                raise NoEntryError(name=self.name, what=f"no {which!r}") from None
+        ids = self.ids()
+        damage: IntegrityError | None = None
+        for found in self.newest_first(ids):
+            if isinstance(found, IntegrityError):
+                # To resume from an older step is the operator's decision, which `verify --mark` records.
+                if which == LATEST:
+                    raise found
+                damage = damage or found
+            elif which == found.summary.get("label") or (which == LATEST and not self._is_bad(found)):
+                if damage:
+                    _log.warning("A newer entry may have the label %r too. %s", which, damage.message)
+                return found
+        if damage:
+            raise damage
+        if which != LATEST:
+            raise NoEntryError(name=self.name, what=f"no {which!r}")
+        raise NoEntryError(name=self.name, what="nothing usable" if ids else "nothing")
+
+    def newest_first(self, ids: Sequence[str]) -> Iterator[Commit | IntegrityError]:
+        """Yield these entries' commits, or the error of a damaged one that is not marked as bad. Entries of
+        another kind are passed over.
+
+        :raises WrongKindError: all are of another kind.
+        """
+        other_kind: WrongKindError | None = None
+        found_own = False
+        for id_ in reversed(ids):
+            try:
                 commit = self.read(id_)
-                if which in (id_, commit.summary.get("label")) or (
-                    which == LATEST and not self._is_bad(commit)
-                ):
-                    return commit
-        raise NoEntryError(
-            name=self.name,
-            what=f"no {which!r}" if which != LATEST else "nothing usable" if self.ids() else "nothing",
-        )
+            except SnapshotNotFoundError:  # deleted since the listing
+                continue
+            except WrongKindError as error:
+                other_kind = other_kind or error
+            except IntegrityError as error:
+                if not self._is_marked(id_):
+                    yield error
+            else:
+                found_own = True
+                yield commit
+        if other_kind and not found_own:
+            raise other_kind
+
+    @contextmanager
+    def reading(self, commit: Commit) -> Iterator[None]:
+        """Report missing data as `EntryDeletedError` if the entry's writer has deleted it meanwhile."""
+        try:
+            yield
+        except IntegrityError as error:
+            if self.repository.backend.head(commit.ref.name) is None:
+                raise EntryDeletedError(entry=f"{commit.job}/{commit.snapshot}") from error
+            raise
 
     def read(self, id_: str) -> Commit:
         commit = self.repository.read_commit(SnapshotRef(self.name, id_))
@@ -142,20 +194,19 @@ class Series:
 
     def _is_bad(self, commit: Commit) -> bool:
         # Not asked for weights, where each request delays a replica: their digests refuse a bad version.
-        mark = layout.mark_name(commit.job, commit.snapshot)
-        return kind_of(commit) is EntryKind.CHECKPOINT and self.repository.backend.head(mark) is not None
+        return kind_of(commit) is EntryKind.CHECKPOINT and self._is_marked(commit.snapshot)
+
+    def _is_marked(self, id_: str) -> bool:
+        return self.repository.backend.head(layout.mark_name(self.name, id_)) is not None
 
     # --- writing ----------------------------------------------------------------------------
 
     def previous(self) -> Commit | None:
-        """Return the newest entry, if there is one and it can be read.
+        """Return the newest entry that can be read, if there is one.
 
-        :raises WrongKindError: the name holds something else.
+        :raises WrongKindError: the name holds only something else.
         """
-        for id_ in self.ids()[-1:]:
-            with suppress(IntegrityError, SnapshotNotFoundError):
-                return self.read(id_)
-        return None
+        return next((found for found in self.newest_first(self.ids()) if isinstance(found, Commit)), None)
 
     def write(
         self, rank: int, pieces: Mapping[Piece, ByteArray], metadata: Mapping[str, Any]
@@ -165,7 +216,11 @@ class Series:
         previous = self.previous()
         own = [node.ref for node in previous.nodes if node.node == f"rank{rank}"] if previous else []
         history = TreeHistory(self.name, rank, own[0] if own else None)
-        return write_rank(self.repository, rank, pieces, metadata, history=history)
+        stored = write_rank(self.repository, rank, pieces, metadata, history=history)
+        if not stored.intact:  # as in a job that was restored meanwhile; what is still there is reused
+            self._written = Stopwatch()
+            stored = write_rank(self.repository, rank, pieces, metadata, history=history)
+        return stored
 
     def commit(
         self, ranks: Sequence[RankManifest], label: str | None, keep_last: int | None = None
@@ -176,7 +231,7 @@ class Series:
         checks = NodeChecks(packs_exist=timely and all(rank.intact for rank in ranks))
         ids = self.ids()
         commit = self.add(ids, ranks, nodes, {"label": label}, checks)
-        self.expire([*ids, commit.snapshot], keep_last)
+        self.retention.keep_last([*ids, commit.snapshot], keep_last)
         return commit
 
     def add(
@@ -219,16 +274,3 @@ class Series:
                 made = add_commit_safely(self.repository, commit, relied_on=checks)
             if made:
                 return commit
-
-    def expire(self, ids: Sequence[str], keep_last: int | None) -> None:
-        """Delete all but the last `keep_last` of these entries."""
-        self.delete(ids[:-keep_last] if keep_last else ())
-
-    def delete(self, ids: Sequence[str]) -> None:
-        """Delete entries, unless they are pinned or our credentials may not. A prune frees their space."""
-        with suppress(StoreNotPermittedError):
-            for id_ in ids:
-                ref = SnapshotRef(self.name, id_)
-                if not pins.is_pinned(self.repository, ref):
-                    with suppress(SnapshotNotFoundError):
-                        self.repository.delete_snapshot(ref)

@@ -6,8 +6,6 @@ begin on pages, so that an unchanged one gives the same chunks again.
 
 from __future__ import annotations
 
-import os
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,8 +32,10 @@ from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader, load_manifest
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
+from cw_snapshot.storage.write.stream_writer import WriterSizes, least_memory
 from cw_snapshot.storage.write.writer import TreeWriter
 from cw_snapshot.tensors.errors import TensorsDamagedError
+from cw_snapshot.tensors.host_memory import free_memory, require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece, encode_piece, parse_piece
 
 SCHEMA = "cw-snapshot/tensors/1"
@@ -46,7 +46,12 @@ THREADS = 4
 
 _STREAM = "tensors"
 _FILES = "files/"
-_NICE = 19
+_WRITERS_OF_A_NODE = 16
+"""By how much the free memory is divided: eight ranks find the same amount, and the training needs some."""
+_SMALL_SIZES = WriterSizes(read_unit=2 << 20, pack_target=4 << 20)
+"""For a process that is short of memory. Smaller packs cost more requests."""
+_WRITER_TABLES = 16 << 20
+"""The bytes that a writer needs beside its buffers: its threads, zstd's state and the tables of chunks."""
 _Result = TypeVar("_Result")
 
 
@@ -63,27 +68,11 @@ class RankManifest:
     """What the rank has added to the store."""
     intact: bool = False
     """Whether the rank checked at its end that no prune has removed or can soon remove what it needs."""
+    packs: frozenset[str] = frozenset()
+    """The names of the packs that it needs."""
 
     def node(self, name: str) -> NodeManifest:
         return NodeManifest(name, self.ref.digest, self.ref.size, self.ref.locations, self.ref.metadata)
-
-
-class Stopwatch:
-    """Says whether so much time has passed that a prune may have deleted data which no commit names."""
-
-    def __init__(self) -> None:
-        self._begun = self._clocks()
-
-    @property
-    def late(self) -> bool:
-        return any(
-            abs(a - b) > trash.trusted_seconds() for a, b in zip(self._clocks(), self._begun, strict=True)
-        )
-
-    @staticmethod
-    def _clocks() -> tuple[float, float]:
-        # In a job that was restored, only the wall clock has counted the time in between.
-        return trash.boot_clock(), time.time()
 
 
 def write_rank(
@@ -97,11 +86,14 @@ def write_rank(
 ) -> RankManifest:
     """Store the bytes given for each piece, and return once they are durable.
 
+    The threads have the caller's priority. The training may wait for them at any time, and without root a
+    lower priority can't be raised again.
+
     :param history: where to find the chunks that need not be stored again. None for patches, which are new
         and compressed already; they are stored with the fewest requests.
     :param files: small files to store with them.
     """
-    watch = Stopwatch()
+    watch = trash.Stopwatch()
     broker: ChunkBroker = LocalBroker(ChunkIndex([]))
     if history is not None:
         broker = KnownChunks(repository, history, broker)
@@ -110,29 +102,42 @@ def write_rank(
         {**encode_piece(piece), "at": at, "size": len(data)}
         for (piece, data), at in zip(pieces.items(), source.starts, strict=True)
     ]
+    memory, sizes = _writer_budget(repository, source.size)
     with TreeWriter(
         repository,
         broker,
         threads=THREADS,
-        memory=WRITER_MEMORY,
+        memory=memory,
+        sizes=sizes,
         compression=Compression.AUTO if history else Compression.FAST,
-        worker_init=lower_priority if history else None,
         probe=False,
-        restorable=True,
     ) as writer:
         writer.add_stream(_STREAM, source, _STREAM, source.size)
         for name, data in (files or {}).items():
             writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
         ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
-        intact = history is not None and not watch.late and writer.packs_exist()
+        # The marks are read after the manifest is stored: `free_at_once` relies on that order.
+        intact = history is not None and writer.packs_unmarked() and writer.packs_exist() and not watch.late
     count = len({piece.name for piece in pieces if not any(piece.offsets)})
-    return RankManifest(rank, ref, count, sum(p.nbytes for p in pieces), writer.stats.stored_bytes, intact)
+    nbytes = sum(piece.nbytes for piece in pieces)
+    packs = frozenset(writer.needed_packs)
+    return RankManifest(rank, ref, count, nbytes, writer.stats.stored_bytes, intact, packs)
 
 
-def lower_priority() -> None:
-    """Let the calling thread run mostly when the training leaves a CPU idle."""
-    with suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, _NICE)  # Linux takes 0 for the thread, not the process
+def _writer_budget(repository: Repository, nbytes: int) -> tuple[int, WriterSizes]:
+    """Return the bytes and the sizes of a writer's buffers, so that they fit into the free memory.
+
+    :param nbytes: what is to be stored.
+    :raises HostMemoryError: not even the smallest buffers fit.
+    """
+    chunker = repository.config.chunker
+    memory = min(WRITER_MEMORY, free_memory() // _WRITERS_OF_A_NODE)
+    if memory >= least_memory(WriterSizes(), chunker):
+        return memory, WriterSizes()
+    least = least_memory(_SMALL_SIZES, chunker)
+    # Only the part of a buffer that is written takes memory: once as pages, and once in a pack.
+    require_memory(min(least, 2 * nbytes) + _WRITER_TABLES, "the buffers of a save")
+    return max(memory, least), _SMALL_SIZES
 
 
 class _Concatenation:

@@ -27,6 +27,7 @@ from cw_snapshot.snapshot.files.take import closed_files, own_inputs
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.output.disk_reserve import RESERVE
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
+from cw_snapshot.storage.maintenance.free_at_once import OTHER_MANIFEST_BYTES, OTHER_MANIFESTS
 
 PROJECT = Path(__file__).parents[1]
 UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -82,6 +83,10 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "trees that share new data in a take": [GROUP_SIZE],
         "small files that are published with weights": [
             in_c("api/cw_snapshot/torch/_publisher.py", "MAX_FILES_SIZE") << 20
+        ],
+        "other entries' manifests beside which `keep_last` frees space at once": [
+            OTHER_MANIFESTS,
+            OTHER_MANIFEST_BYTES,
         ],
         "time of `network probe`": [network_probe_cmd._SHORTEST, network_probe_cmd._LONGEST],
         "time that probes look back": [probes.HISTORY_SECONDS],

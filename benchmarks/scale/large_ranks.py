@@ -83,7 +83,9 @@ def _store(rank: int, size: int) -> Cost:
         )
         with (
             measured("take through a page worker", "GB", size / 1e9) as cost,
-            ParallelWriter(repository, broker, settings, memory=1 << 30, progress=lambda _: None) as writer,
+            ParallelWriter(
+                repository, broker, settings, memory=1 << 30, progress=lambda _: None, restorable=False
+            ) as writer,
         ):
             writer.expect([("pages", pages)])
             writer.add_stream("pages", pages, "pages")

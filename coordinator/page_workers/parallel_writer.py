@@ -60,6 +60,7 @@ class ParallelWriter(MemorySharingWriter):
         *,
         memory: int,
         progress: Callable[[WriteStats], None],
+        restorable: bool = True,
     ) -> None:
         self._settings, self._report, self._claims = settings, progress, broker
         self._config = repository.config
@@ -82,6 +83,7 @@ class ParallelWriter(MemorySharingWriter):
             progress=partial(self._count, ""),
             worker_init=thread_priority.yield_to_job,
             sizes=WriterSizes(uploaders=settings.upload_limit),
+            restorable=restorable,
         )
 
     @property

@@ -124,6 +124,7 @@ class StoreTask:
             compression=self.compression,
             worker_init=thread_priority.yield_to_job,
             sizes=WriterSizes(uploaders=self.uploads),
+            restorable=False,
         )
         writer.resize(0)
         share = _renew_share(parent, writer, None)

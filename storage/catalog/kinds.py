@@ -6,7 +6,7 @@ Each entry is a commit. Its summary names the kind, except for a snapshot's.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypedDict, cast
+from typing import TYPE_CHECKING, TypedDict, cast, get_type_hints
 
 from cw_snapshot.storage.errors import WrongKindError
 
@@ -45,8 +45,12 @@ class TensorSummary(TypedDict, total=False):
 
 
 def tensor_summary(commit: Commit) -> TensorSummary:
-    """Return the public fields of the summary of a checkpoint or a version of weights."""
-    public = {key: value for key, value in commit.summary.items() if key in TensorSummary.__annotations__}
+    """Return the public fields of the summary of a checkpoint or a version of weights.
+
+    Any user's training may have written the commit, so fields of a wrong type are left out.
+    """
+    types = get_type_hints(TensorSummary)
+    public = {key: value for key, value in commit.summary.items() if isinstance(value, types.get(key, ()))}
     return cast(TensorSummary, public)
 
 

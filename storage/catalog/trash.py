@@ -68,6 +68,23 @@ def trusted_seconds() -> float:
     return SHORTEST_GRACE.total_seconds() * 3 / 4
 
 
+class Stopwatch:
+    """Says whether so much time has passed that a prune may have deleted data which no commit names."""
+
+    def __init__(self) -> None:
+        self._begun = self._clocks()
+
+    @property
+    def late(self) -> bool:
+        clocks = zip(self._clocks(), self._begun, strict=True)
+        return any(abs(now - begun) > trusted_seconds() for now, begun in clocks)
+
+    @staticmethod
+    def _clocks() -> tuple[float, float]:
+        # In a job that was restored, only the wall clock has counted the time in between.
+        return boot_clock(), time.time()
+
+
 def store_clock(backend: Backend) -> float:
     """Return the current time by the store's clock: write a small temporary object, and read its modification
     time.
@@ -181,7 +198,7 @@ def retire(backend: Backend, cipher: RepositoryCipher, grace: timedelta, packs: 
         _write_entry(backend, cipher, grace, packs=[], manifests=[], retired=list(packs[at : at + MAX_NAMES]))
 
 
-def _write_entry(backend: Backend, cipher: RepositoryCipher, grace: timedelta, **lists: list[str]) -> None:
+def _write_entry(backend: Backend, cipher: RepositoryCipher, grace: timedelta, **lists: list[str]) -> str:
     head = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
@@ -189,6 +206,21 @@ def _write_entry(backend: Backend, cipher: RepositoryCipher, grace: timedelta, *
     }
     name = f"{layout.TRASH}{secrets.token_hex(16)}"
     backend.put(name, cipher.encrypt(encode_with_checksum(head | lists), name))
+    return name
+
+
+def mark_for_immediate_deletion(
+    backend: Backend, cipher: RepositoryCipher, packs: Sequence[str], manifests: Sequence[str]
+) -> list[str]:
+    """Mark objects without a grace period, for a caller that deletes them itself. Return the names of the
+    trash entries. If that caller dies, a prune deletes the objects after its own grace period.
+    """
+    names = []
+    for at in range(0, max(len(packs), len(manifests)), MAX_NAMES // 2):
+        part = slice(at, at + MAX_NAMES // 2)
+        lists = {"packs": list(packs[part]), "manifests": list(manifests[part])}
+        names.append(_write_entry(backend, cipher, timedelta(), **lists))
+    return names
 
 
 def mark_for_deletion(

@@ -40,6 +40,7 @@ from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPo
 from cw_snapshot.storage.catalog.retention_candidates import load_candidates
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import (
+    EntriesChangingError,
     IntegrityError,
     NoRoomToPruneError,
     PruneRefusedError,
@@ -59,6 +60,8 @@ from cw_snapshot.storage.write.stream_writer import WriterSizes
 GRACE = timedelta(days=1)
 _DELETERS = 8
 """Number of threads that delete objects. They mostly wait for the store."""
+_MAX_LISTINGS = 32
+"""How often a prune lists a name again whose entries were replaced before it had read them."""
 _REPACK_BATCH = 256
 """How many partly unneeded packs (together up to 8 GiB) a prune handles at a time: it copies their needed
 chunks to new packs, and then marks them for deletion. A prune that is killed loses only the work on one such
@@ -165,6 +168,8 @@ class RepositoryScan:
     entries: list[TrashEntry]
     decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
+    listed: set[SnapshotRef] = field(default_factory=set)
+    """The snapshots that a listing has shown so far."""
     sizes: dict[str, int] = field(default_factory=dict)
     """The size in bytes of each pack in the store, by digest."""
     modified: dict[str, float] = field(default_factory=dict)
@@ -181,7 +186,11 @@ class RepositoryScan:
     """Names of the locations and metadata objects of the kept snapshots."""
 
     def keep(self, repository: Repository, refs: Sequence[SnapshotRef], threads: int) -> list[IntegrityError]:
-        """Add what these snapshots need, and return the errors of what is damaged or missing."""
+        """Add what these snapshots need, and return the errors of what is damaged or missing.
+
+        If one was deleted since the listing, its name's newer entries count in its place. A publisher
+        replaces versions all the time, and its new ones need the same chain without looking for marks.
+        """
         problems: list[IntegrityError] = []
 
         def add(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
@@ -196,8 +205,18 @@ class RepositoryScan:
                 if use.locations:
                     self.located.add(use.pack.digest)
 
-        packs = StoredPacks(repository, trash.named_packs(self.entries), self.sizes)
-        scan_usage(refs, packs, add, threads=threads)
+        marked = trash.named_packs(self.entries)
+        deleted = scan_usage(refs, StoredPacks(repository, marked, self.sizes), add, threads=threads)
+        for _ in range(_MAX_LISTINGS):
+            if not deleted:
+                return problems
+            listed = {ref for name in {ref.job for ref in deleted} for ref in repository.list_snapshots(name)}
+            newer = sorted(listed - self.listed)
+            self.listed.update(newer)
+            # Their packs may be younger than our list of packs, so the store is asked for each.
+            deleted = scan_usage(newer, StoredPacks(repository, marked), add, threads=threads)
+        if deleted:
+            raise EntriesChangingError(name=min(deleted).job, count=_MAX_LISTINGS)
         return problems
 
 
@@ -227,7 +246,7 @@ def scan_repository(
     refs = repository.list_snapshots()
     decisions = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
     going = {decision.ref for decision in decisions if not decision.stays}
-    scan = RepositoryScan(began, now, entries, decisions)
+    scan = RepositoryScan(began, now, entries, decisions, set(refs))
     for found in repository.backend.list(layout.PACKS):
         if (digest := layout.digest_of(found.name)) is not None:
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified

@@ -121,12 +121,13 @@ def scan_usage(
     *,
     threads: int,
     on_damage: OnDamage = lambda _: None,
-) -> None:
+) -> set[SnapshotRef]:
     """Call `each` for every tree of these snapshots, in any order, or with the error of a commit that can't
     be read. The calls do not overlap. A tree that several entries share comes once, with one of them; it
     names all in `TreeUsage.entries`.
 
-    Of a snapshot that is deleted meanwhile, trees may be left out, and no problem is reported.
+    Of a snapshot that is deleted meanwhile, trees may be left out, and no problem is reported. Returns those
+    snapshots.
 
     :param on_damage: called with the errors of locations and index objects, which harm no snapshot.
     """
@@ -136,6 +137,7 @@ def scan_usage(
         PipelineMonitor(), scan.shared_groups(), lambda: scan.group, name="cw-survey", threads=threads
     )
     scan.search()
+    return scan.deleted
 
 
 _Tree = tuple[Commit, NodeManifest, Sequence[SnapshotRef]]
@@ -156,6 +158,7 @@ class _Scan:
         self._lock, self._large = threading.RLock(), threading.Lock()
         self._waiting: list[_Waiting] = []
         self._waiting_chunks = 0
+        self.deleted: set[SnapshotRef] = set()
         self._shared: dict[ManifestRef, tuple[Commit, NodeManifest, list[SnapshotRef]]] = {}
         """For each tree of weights: the first commit that named it, its entry there, and the later ones."""
 
@@ -163,6 +166,7 @@ class _Scan:
         try:
             commit = self._repository.read_commit(ref)
         except SnapshotNotFoundError:
+            self.deleted.add(ref)
             return
         except IntegrityError as error:
             self._report(ref, error)
@@ -239,6 +243,8 @@ class _Scan:
         if not damaged or any(self._repository.backend.head(one.name) is not None for one in entries):
             with self._lock:
                 self._each(ref, found)
+        else:
+            self.deleted.update(entries)
 
 
 def _in_groups(trees: Iterable[_Tree]) -> list[list[_Tree]]:

@@ -150,6 +150,8 @@ def verify_snapshot(
                 break
         for digest in left:
             run.report(ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location))
+        if run.problems:
+            run.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted and freed meanwhile
     return run.result(ref, kind_of(commit) if commit else None)
 
 

@@ -9,7 +9,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keyring import Keyring
-from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, ObjectMissingError
+from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, ObjectMissingError, SpareConfigError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.maintenance.index_pass import IndexPass
 from cw_snapshot.storage.maintenance.usage import PackHealth, StoredPacks, TreeUsage, scan_usage
@@ -59,6 +59,7 @@ def verify_repository(
     _, problems = Keyring(repository.backend, repository.config.repository_id).list()
     for problem in [*problems, *(entry.damage for entry in entries if entry.damage)]:
         run.report(problem)
+    _check_spare_config(repository)
     intact = dict.fromkeys(refs, True)
     lost: set[SnapshotRef] = set()
 
@@ -82,12 +83,18 @@ def verify_repository(
     _check_all_packs(run, packs)
     if run.unreadable:
         scan_usage(refs, packs, judge, threads=threads)
+    # A training frees the data of the checkpoints that it deletes at once, perhaps while we read them.
+    for ref in [ref for ref, whole in intact.items() if not whole]:
+        if repository.backend.head(ref.name) is None:
+            del intact[ref]
+    all_intact = all(intact.values())
 
     def was_pruned(problem: IntegrityError) -> bool:
-        """Return whether a pack that nothing needs has been deleted since we began."""
+        """Return whether a pack that nothing needs any more has been deleted since we began."""
         name = str(problem.fields.get("name"))
-        unneeded = name.startswith(layout.PACKS) and layout.digest_of(name) not in run.needed
-        return isinstance(problem, ObjectMissingError) and unneeded
+        if not isinstance(problem, ObjectMissingError) or not name.startswith(layout.PACKS):
+            return False
+        return all_intact or layout.digest_of(name) not in run.needed
 
     return RepositoryVerifyResult(
         sound=tuple(ref for ref, whole in intact.items() if whole),
@@ -99,6 +106,18 @@ def verify_repository(
         chunks_read=run.chunks_read,
         bytes_read=run.bytes_read,
     )
+
+
+def _check_spare_config(repository: Repository) -> None:
+    """Warn unless the spare has the config's bytes. No snapshot needs the spare, so that is no problem."""
+    backend = repository.backend
+    config = Repository.read_config(backend)
+    name = layout.SPARE + layout.CONFIG
+    size = backend.head(name)
+    if size is None:
+        repository.warn(SpareConfigError(what="is missing"))
+    elif size != len(config) or bytes(backend.get_range(name)) != config:
+        repository.warn(SpareConfigError(what="differs from its config"))
 
 
 def _check_all_packs(run: Verification, stored: StoredPacks) -> None:

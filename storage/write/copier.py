@@ -4,6 +4,8 @@ The snapshot's files and process memories are read back in address order and sto
 chunks that the job's previous snapshot there has are not stored twice. The commit comes last and keeps the
 snapshot's id: an interrupted copy leaves no partial snapshot and can be rerun.
 
+A copy is pinned, or marked as bad, if its original is.
+
 Successive versions of weights share trees, and so do their copies: such a tree is copied once.
 """
 
@@ -15,6 +17,7 @@ from dataclasses import replace
 
 from cw_snapshot.storage.backends.layout import mark_name
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.catalog.pins import pin_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, SameRepositoryError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, node_manifests
@@ -94,6 +97,8 @@ class SnapshotCopier:
                     for stream, pages in ahead.sources():
                         writer.add_stream(stream.name, pages, _LANE, stream.size)
                     made[tree] = writer.finish(reader.metadata)
+                if kind_of(commit) is not EntryKind.SNAPSHOT:  # a training may free such packs at once
+                    checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)
         refs = [made[tree] for tree in sorted(made)]
@@ -101,10 +106,19 @@ class SnapshotCopier:
         copied = replace(commit, nodes=nodes, indexes=tuple(ref.index for ref in refs if ref.index))
         # No prune frees a shared tree while an entry names it.
         checks.packs_exist &= all(map(self._is_sound, {holder for _, holder in shared.values()}))
+        # Before the commit, so that no retention meets the copy without its pin.
+        self._copy_pin_and_mark(commit.ref)
         # False means that a concurrent copy finished first. Both are complete.
         if add_commit_safely(self._target, copied, relied_on=checks):
             self._note_copy(commit, copied)
+        # Once more, since a prune deletes the pins and marks that have no commit.
+        self._copy_pin_and_mark(commit.ref)
         return stats
+
+    def _copy_pin_and_mark(self, ref: SnapshotRef) -> None:
+        for name in (pin_name(ref), mark_name(ref.job, ref.snapshot)):
+            if self._source.backend.head(name) is not None and self._target.backend.head(name) is None:
+                self._target.backend.put(name, b"")
 
     def _shared_trees(
         self, commit: Commit, before: Commit | None

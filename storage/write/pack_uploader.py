@@ -63,12 +63,13 @@ class PackUploader:
         uploaders: int,
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
-        restorable: bool = False,
+        restorable: bool = True,
     ) -> None:
         """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
         :param on_stored: called by the uploader threads with each pack that is durable.
-        :param restorable: this process may be a job that is taken and restored.
+        :param restorable: this process may be part of a job that is taken and restored, as a training's save
+            or a prune in a job's script is. Only a take's own processes can rule that out.
         """
         self._on_stored, self._restorable = on_stored, restorable
         self._monitor = monitor

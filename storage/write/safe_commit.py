@@ -23,6 +23,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import ChunkSearch, object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
@@ -83,7 +84,9 @@ def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: Reli
         made = repository.add_commit(commit)
         return commit.ref if made else None
 
-    _create_safely(repository, relied_on, commit.nodes, commit.indexes, create)
+    # A restored job may repeat a commit that its earlier incarnation has made, expired and freed since.
+    may_be_freed = kind_of(commit) is not EntryKind.SNAPSHOT
+    _create_safely(repository, relied_on, commit.nodes, commit.indexes, create, may_be_freed=may_be_freed)
     return made
 
 
@@ -93,18 +96,26 @@ def _create_safely(
     nodes: Sequence[NodeManifest],
     indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
+    *,
+    may_be_freed: bool = False,
 ) -> None:
     """Check that the snapshot's data exists, then call `create`, which writes the commit and returns the
     snapshot if it made one. If that took so long that a prune may have deleted data, check again, and delete
     the commit if the check fails.
+
+    :param may_be_freed: its data may go without a grace period, so any pause can have been too long.
     """
     loaded = relied_on.loaded
+    watch = trash.Stopwatch()
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
     if late or not _seems_intact(repository, relied_on, nodes, indexes):
         loaded = _recheck(repository, nodes)
     ref = create()
-    # Everything may have been paused at exactly that moment.
-    if ref is not None and trash.boot_clock() - loaded > trash.trusted_seconds():
+    # Everything may have been paused at exactly that moment, or taken and restored much later.
+    paused = watch.late or trash.boot_clock() - loaded > trash.trusted_seconds()
+    if ref is not None and (
+        paused or (may_be_freed and not _seems_intact(repository, relied_on, nodes, indexes))
+    ):
         try:
             _recheck(repository, nodes)
         except CwError as error:

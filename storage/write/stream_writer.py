@@ -88,6 +88,12 @@ def _batch_cost(sizes: WriterSizes, params: ChunkerParams) -> int:
     return sizes.read_unit + 3 * params.maximum
 
 
+def least_memory(sizes: WriterSizes, params: ChunkerParams) -> int:
+    """Return the smallest budget with which a writer works, in bytes: two buffers of each kind."""
+    pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
+    return 2 * (pack + _batch_cost(sizes, params))
+
+
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
     """Divide a memory budget of `budget` bytes into buffers for reading pages and buffers for building packs,
     and return the number of each, at least two. Reading gets half of the budget, or less if `threads`
@@ -102,7 +108,7 @@ def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, thread
     packs = max(2, min(budget // 2, budget - 2 * batch) // pack)
     batches = (budget - packs * pack) // batch
     if batches < 2:
-        needed = 2 * (pack + batch)
+        needed = least_memory(sizes, params)
         raise MemoryBudgetError(given=budget >> 20, needed=-(-needed >> 20))
     batches = min(batches, threads + _SPARE_BATCHES)
     return BufferCounts(batches=batches, packs=(budget - batches * batch) // pack)
@@ -151,7 +157,7 @@ class StreamWriter:
         progress: Callable[[WriteStats], None] | None = None,
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
-        restorable: bool = False,
+        restorable: bool = True,
     ) -> None:
         """Start the threads that compress and upload.
 

@@ -68,7 +68,7 @@ class TreeWriter:
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
         probe: bool = True,
-        restorable: bool = False,
+        restorable: bool = True,
     ) -> None:
         """Check that the store is writable, and start the threads that compress and upload.
 
@@ -169,9 +169,13 @@ class TreeWriter:
         seconds = trash.boot_clock() - self._begun
         if seconds < _SLOW_SECONDS:
             return 0.0
+        return seconds if self.packs_unmarked() else 0.0
+
+    def packs_unmarked(self) -> bool:
+        """Return whether none of the tree's packs is marked for deletion. Call it as `unmarked_after`."""
         packs = {digest for name in self.needed_packs if (digest := layout.digest_of(name))}
         marked = trash.marked_among(trash.read_trash(self._backend, self._repository.cipher), packs)
-        return seconds if packs.isdisjoint(marked) else 0.0
+        return packs.isdisjoint(marked)
 
     def packs_exist(self) -> bool:
         """Return whether the store has every pack that the tree stored or reused. Call it after `finish`, as

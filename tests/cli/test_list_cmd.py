@@ -57,3 +57,12 @@ def test_the_order_is_that_of_the_takes(run: Run, snapshot: str, repository: Pat
     assert remark in done.err
     assert newest in run("show", "latest:llama").out
     assert run("rm", "latest:llama").out == f"deleted llama/{newest}\n"
+
+
+@pytest.mark.parametrize("summary", [{"kind": "checkpoint", "label": 7, "tensor_bytes": "x"}, {"take": [1]}])
+def test_a_commit_with_wrong_types_hides_no_other(run: Run, snapshot: str, repository: Path, summary) -> None:
+    opened = Repository.open(repository)
+    nodes = opened.read_commit(SnapshotRef("llama", snapshot)).nodes
+    odd = opened.commit(job="handmade", incarnation=0, nodes=nodes, summary=summary)
+    done = run("list")
+    assert done.code == 0 and snapshot in done.out and odd.snapshot in done.out

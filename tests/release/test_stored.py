@@ -25,7 +25,10 @@ from tests.release.test_surface import facts
 def test_checkpoints_weights_and_their_api(release: Release, tmp_path: Path) -> None:
     copy = shutil.copytree(release.folder / "tensors", tmp_path / "tensors")
     api = json.loads(program_output(TODAY, "training", "read", copy))
-    assert not facts("torch", release.golden("torch")) - facts("torch", api)
+    lost = facts("torch", release.golden("torch")) - facts("torch", api)
+    # That default stored wrong weights if the program changed them after the call.
+    classes = ("Writer", "Publisher", "RepositoryCheckpointIO")
+    assert lost == {f"torch: {name}: __init__: defer defaults to True" for name in classes}
 
 
 @pytest.mark.root

@@ -4,7 +4,9 @@ import copy
 import logging
 import os
 import shutil
+import signal
 import threading
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -24,6 +26,7 @@ from torchtitan.config import Function
 from cw_snapshot.storage.catalog import pins
 from cw_snapshot.tensors.series import Series
 from cw_snapshot.torch import _staging
+from cw_snapshot.torch import lightning as adapter
 from cw_snapshot.torch.lightning import RepositoryCheckpointIO, RepositoryModelParallelStrategy
 from cw_snapshot.torch.torchtitan import RepositoryCheckpointManager
 
@@ -182,12 +185,46 @@ def case_lightning_trains_on_during_a_save_and_a_failed_one_removes_nothing():
 
 def case_lightning_copies_at_once_if_a_callback_swaps_the_weights():
     for callbacks, deferred in (((), True), ((EMAWeightAveraging(),), False)):
-        trainer = fit(module := Module(), 1, ModelCheckpoint(save_top_k=0), *callbacks, plugins=[plugin()])
-        with held(_staging, "_copy_all"):
+        checkpoints = RepositoryCheckpointIO(REPOSITORY, NAME, defer=True)
+        trainer = fit(module := Module(), 1, ModelCheckpoint(save_top_k=0), *callbacks, plugins=[checkpoints])
+        with held(_staging, "_copy_all"), mock.patch.object(adapter, "_is_periodic_save", return_value=True):
             trainer.save_checkpoint("swapped.ckpt")
             module.layers[0].bias.data.fill_(7)
         found = trainer.strategy.checkpoint_io.load_checkpoint("swapped.ckpt")
         assert (7 in found.get("current_model_state", found["state_dict"])["layers.0.bias"]) == deferred
+
+
+def case_lightning_waits_for_every_save_but_the_periodic_ones():
+    """Under Slurm, Lightning has the job requeued as soon as its signal handler's save returns."""
+    real, existed = Series.commit, {}
+
+    def slow_commit(*arguments):
+        time.sleep(0.2)
+        return real(*arguments)
+
+    class Uploading(ModelCheckpoint):
+        def _save_checkpoint(self, trainer, filepath):
+            super()._save_checkpoint(trainer, filepath)
+            existed["subclass"] = Path(filepath).exists()
+
+    class Preempted(lightning.Callback):
+        def on_save_checkpoint(self, trainer, *_):  # inside ModelCheckpoint's call
+            if "handler" not in existed:
+                existed["handler"] = False
+                signal.signal(signal.SIGUSR1, lambda *_: trainer.save_checkpoint("hpc.ckpt"))
+                signal.raise_signal(signal.SIGUSR1)
+                existed["handler"] = Path("hpc.ckpt").exists()
+
+    with mock.patch.object(Series, "commit", slow_commit):
+        trainer = fit(Module(), 1, Uploading("files", "{step}"), Preempted(), plugins=[plugin()])
+        trainer.save_checkpoint("final.ckpt")
+        existed["final"] = Path("final.ckpt").exists()
+    assert existed == {"handler": True, "subclass": True, "final": True}
+    with (
+        mock.patch.object(Series, "commit", side_effect=OSError("is full")),
+        refused("save-failed", "is full"),
+    ):
+        trainer.save_checkpoint("lost.ckpt")
 
 
 def case_lightning_refuses_what_only_pickle_could_save():

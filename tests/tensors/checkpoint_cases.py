@@ -261,7 +261,7 @@ def case_no_checkpoint_is_torn():
     state = {"training": training, "progress": {"step": 1, "seen": [1]}}
     expected = copy.deepcopy(training.state_dict())
     with held(_staging, "_copy_all") as go:
-        saved = save(state)
+        saved = save(state, defer=True)
         state["progress"]["step"] = 2
         state["progress"]["seen"].append(2)
         training.backward()  # changes BatchNorm's buffers
@@ -293,7 +293,7 @@ def case_a_save_within_a_step_is_copied_at_once():
     weight = training.model[0].weight.detach()
     expected = weight.clone()
     with held(_staging._BackgroundCopy, "_queue"):
-        training.optimizer.step(lambda: (training.backward(), save({"weight": weight}))[0])
+        training.optimizer.step(lambda: (training.backward(), save({"weight": weight}, defer=True))[0])
     assert_same(load({"weight": torch.empty(13, 7)})["weight"], expected)
 
 
@@ -325,10 +325,10 @@ def case_a_failure_in_the_background_raises_once_in_the_training_loop():
         (no_plan, None, lambda: save({"step": 2})),
         (full, other, training.step),
         (full, None, writer.close),
+        (full, None, Reader(REPOSITORY, NAME).find),
     ):
         with failure:
             dcp.async_save({"step": 1}, storage_writer=writer, async_stager=stager).exception()
-        Reader(REPOSITORY, NAME).find()  # waits for the end
         with refused("save-failed", "is full"):
             notice()
     assert_same(training.model[0].weight, before)
@@ -342,8 +342,8 @@ def case_every_rank_learns_that_one_has_failed():
         for name, failing in (("write", 1), ("commit", 0)):
             broken = mock.patch.object(Series, name, side_effect=OSError("the disk is full"))
             with broken if rank == failing else contextlib.nullcontext():
-                save({"training": training})
-                assert Reader(REPOSITORY, NAME).find() is None
+                assert save({"training": training}).exception()
+            assert labels() == []
             with refused("save-failed", f"rank {failing}: OSError: the disk is full"):
                 training.step()
 
@@ -357,7 +357,7 @@ def case_fsdp_loads_with_another_world_size():
         )
 
     def train(rank):
-        writer, training = Writer(REPOSITORY, NAME), Training(sharded=True)
+        writer, training = Writer(REPOSITORY, NAME, defer=True), Training(sharded=True)
         group = dist.new_group(backend="gloo")
         training.step()
         torch.save(whole(training), f"expected-{rank}")
@@ -641,7 +641,7 @@ def slow_case_a_compiled_step_waits_too():
     for _ in range(3):
         training.backward()
         with held(_staging, "_copy_all") as go:
-            save(training.model.state_dict())
+            save(training.model.state_dict(), defer=True)
             threading.Timer(0.5, go.set).start()
             step()
             assert go.is_set(), "the step has not waited"

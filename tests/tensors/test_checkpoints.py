@@ -19,7 +19,9 @@ CASES = Path(__file__).with_name("checkpoint_cases.py")
 
 
 def cases() -> Iterator[object]:
-    for file in (CASES, CASES.with_name("weights_cases.py")):
+    for file in (
+        CASES.with_name(f"{kind}_cases.py") for kind in ("checkpoint", "hazard", "weights", "engine")
+    ):
         for function, slow, name in re.findall(r"(?m)^def ((slow_)?case_(\w+))", file.read_text()):
             yield pytest.param(f"{file.stem}:{function}", id=name, marks=[pytest.mark.slow] * bool(slow))
 

@@ -11,6 +11,8 @@ from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.errors import WrongKindError
 from cw_snapshot.storage.format.commit import is_snapshot_id
+from cw_snapshot.storage.write.writer import TreeWriter
+from cw_snapshot.tensors import host_memory
 from cw_snapshot.tensors.errors import HostMemoryError, NoEntryError, TensorMismatchError, TensorsDamagedError
 from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import Piece, encode_piece, parse_piece
@@ -129,3 +131,19 @@ def test_memory_is_checked_against_a_parent_cgroup(tmp_path, line, folder, limit
     require_memory(40 << 20, "a copy", tmp_path)
     with pytest.raises(HostMemoryError, match=r"41 MiB .* the cgroup /job leaves 40 MiB"):
         require_memory(41 << 20, "a copy", tmp_path)
+
+
+@pytest.mark.parametrize("free_mib", [10, 60, 400, 8000])
+def test_a_writers_buffers_fit_into_the_free_memory(series, monkeypatch, free_mib):
+    monkeypatch.setattr(host_memory, "_free_bytes", lambda _: [(free_mib << 20, "the test")])
+    used, real = [], TreeWriter.finish
+    monkeypatch.setattr(
+        TreeWriter, "finish", lambda one, *more: used.append(one.buffer_bytes) or real(one, *more)
+    )
+    pieces = dict(cut("t", np.arange(5 << 20, dtype=np.int32), 1))
+    if free_mib == 10:
+        with pytest.raises(HostMemoryError, match="buffers of a save"):
+            save(series, [pieces])
+    else:
+        save(series, [pieces])
+        assert used[0] < (free_mib << 20) * 0.6

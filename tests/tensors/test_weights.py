@@ -19,7 +19,7 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import IntegrityError, StoreFullError
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
-from cw_snapshot.tensors import chain, following
+from cw_snapshot.tensors import chain, following, publishing
 from cw_snapshot.tensors.chain import Chain
 from cw_snapshot.tensors.errors import (
     NoEntryError,
@@ -262,7 +262,7 @@ def test_requests_do_not_grow_with_history(repository, monkeypatch):
         publishing = len(requests)
         replica.stage()
         counts.append((publishing, len(requests) - publishing))
-    assert counts[11:21] == counts[31:41] and counts[1] == counts[39] == (6, 8)
+    assert counts[11:21] == counts[31:41] and counts[1] == counts[39] == (7, 8)
 
 
 def test_a_file_that_an_engine_has_mapped_never_changes(repository, folder):
@@ -273,11 +273,11 @@ def test_a_file_that_an_engine_has_mapped_never_changes(repository, folder):
         trainer.step(version)
         assert trainer.matches(replica.stage()) and trainer.matches(served)
     assert (folder.path / "config.json").read_bytes() == FILES["config.json"]
-    # The spare is patched and not copied: it keeps a mode that a new file would not have.
-    (folder.path / ".previous").chmod(0o604)
+    # The spare is patched and not copied. tmpfs does not use an inode's number again.
+    spare = (folder.path / ".previous").stat().st_ino
     trainer.step(6)
     replica.stage()
-    assert (folder.path / MODEL).stat().st_mode & 0o777 == 0o604
+    assert (folder.path / MODEL).stat().st_ino == spare
 
 
 _IN_OVERLAY = """
@@ -386,3 +386,13 @@ def test_the_parsers_of_chains_and_headers_refuse_what_is_not_theirs(repository,
         assert version is None or isinstance(version.state, str)
 
     parse()
+
+
+def test_patches_that_might_not_fit_into_memory_give_way_to_a_keyframe(repository, monkeypatch):
+    trainer = Trainer(repository)
+    trainer.step(0)
+    monkeypatch.setattr(publishing, "_CHECKED_PATCH", 0)
+    for version, free, length in ((1, 8 * KEYFRAME, 2), (2, KEYFRAME, 1)):
+        monkeypatch.setattr(publishing, "free_memory", lambda free=free: free)
+        trainer.step(version)
+        assert links(repository) == length and trainer.matches(Replica(series_in(repository)).stage())

@@ -25,9 +25,9 @@ from cw_snapshot.torch import Follower, Publisher, _staging
 NAME = "model.weights"
 
 
-def command(*words):
+def command(*words, status=0):
     with mock.patch.object(main, "arguments", lambda: [*words, "--repo", REPOSITORY, "--state-dir", "state"]):
-        assert main.run() == 0
+        assert main.run() == status
 
 
 def in_bfloat16(state):
@@ -75,7 +75,7 @@ def case_weights_of_every_dtype_arrive_bit_for_bit():
 def case_a_replica_serves_the_version_that_it_names():
     training, served, follower = Training(), Training(1).model.bfloat16(), Follower(REPOSITORY, NAME)
     assert follower.newer() is None
-    with Publisher(REPOSITORY, NAME, dtype=torch.bfloat16) as publisher:
+    with Publisher(REPOSITORY, NAME, dtype=torch.bfloat16, defer=True) as publisher:
         for version in range(4):
             training.step()
             expected = in_bfloat16(training.model.state_dict())

@@ -12,8 +12,12 @@ if find_spec("torch") is None:
         name="torch",
     )
 
-from cw_snapshot.torch._checkpoints import Reader, Writer
-from cw_snapshot.torch._follower import Follower, Update
-from cw_snapshot.torch._publisher import Publisher
+from cw_snapshot.torch._torch_versions import refuse_old_torch
+
+refuse_old_torch()
+
+from cw_snapshot.torch._checkpoints import Reader, Writer  # noqa: E402
+from cw_snapshot.torch._follower import Follower, Update  # noqa: E402
+from cw_snapshot.torch._publisher import Publisher  # noqa: E402
 
 __all__ = ["Follower", "Publisher", "Reader", "Update", "Writer"]

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import io
 import os
+import threading
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
 import torch
@@ -22,21 +24,24 @@ from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, W
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.tensors.entries import Entry
-from cw_snapshot.tensors.errors import LatestChangedError, NoEntryError
+from cw_snapshot.tensors.errors import LatestChangedError, NoEntryError, SaveMismatchError
 from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series, check_keep_last
-from cw_snapshot.tensors.streams import parsing
-from cw_snapshot.torch._saves import (
-    SaveInProgress,
-    StagedState,
-    background_future,
-    refuse_process_mode,
-    saves,
+from cw_snapshot.tensors.streams import RankManifest, parsing
+from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
+from cw_snapshot.torch._saves import SaveIdentity, SaveInProgress, StagedState, refuse_process_mode, saves
+from cw_snapshot.torch._staging import Staging, bytes_of, copyable, tensor_of
+from cw_snapshot.torch._turns import Turn
+from cw_snapshot.torch._values import (
+    checked_local_tensor,
+    decode_value,
+    dtype_name,
+    dtype_named,
+    encode_value,
 )
-from cw_snapshot.torch._staging import bytes_of, copyable, local_tensor, tensor_of
-from cw_snapshot.torch._values import check_tensor, decode_value, dtype_name, dtype_named, encode_value
 
 LOAD_BUFFER = 1 << 30
 """The host memory through which a load passes what it can't read in place. A larger piece passes alone."""
@@ -53,20 +58,29 @@ def _label(checkpoint_id: _FilePath | None) -> str | None:
     return None if checkpoint_id is None else str(checkpoint_id)
 
 
+class _RankPart(NamedTuple):
+    """What a rank tells the one that commits."""
+
+    identity: SaveIdentity
+    stored: RankManifest
+
+
 class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     """Saves checkpoints under `name`: `dcp.async_save(state, storage_writer=writer, checkpoint_id=label)`.
 
     A process makes one save at a time; the next waits. If one fails in the background, the next optimizer
-    step, `dcp.async_save` or `wait` raises `SaveFailedError`, once.
+    step, `dcp.async_save`, load or `wait` raises `SaveFailedError`, once. If none does, the process ends with
+    status 5.
 
     :param repository: a directory or URL, as for `--repository`.
-    :param keep_last: after each save, delete all but this many checkpoints. Pinned ones stay.
-    :param defer: copy parameters and optimizer state during the next forward and backward pass. Turn it off
-        if anything but `optimizer.step()` changes them.
+    :param keep_last: after each save, delete all but this many checkpoints, and free their space. Pinned ones
+        stay.
+    :param defer: copy parameters and optimizer state during the next forward and backward pass, and not in
+        the call. With it you promise that nothing but `optimizer.step()` changes or frees them.
     :param key_file: with `passphrase`, opens an encrypted repository. The default is the commands' variables.
     """
 
-    _synchronize_after_execute = False
+    _synchronize_after_execute = True
 
     def __init__(
         self,
@@ -74,7 +88,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         name: str,
         *,
         keep_last: int | None = None,
-        defer: bool = True,
+        defer: bool = False,
         key_file: _FilePath | None = None,
         passphrase: str | None = None,
     ) -> None:
@@ -85,18 +99,19 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         self._keep_last, self._defer = keep_last, defer
         self._next, self._current = SaveInProgress(), SaveInProgress()
         self._rank = 0
+        self._staged = threading.local()
+        """`turns` has those of this thread's saves that DCP is yet to start. A signal handler adds one."""
         saves()  # from now on, optimizers are noted at their steps
 
     def wait(self) -> None:
         """Return when this process's last save has ended. Raise its failure, unless that was done before."""
         saves().wait()
-        saves().staging.raise_failure()
 
     def close(self) -> None:
         """Do as `wait` does, and free the copy of the state. Another save would allocate it again."""
-        with saves().running:
-            saves().staging.close()
-        saves().staging.raise_failure()
+        with saves().turns.take() as turn:
+            saves().staging_for(turn).close()
+        saves().staging.failures.raise_once()
 
     def __enter__(self) -> Self:
         return self
@@ -110,22 +125,47 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     # --- called by DCP, in this order ---------------------------------------------------------
 
     def stage(self, state_dict: Mapping[str, Any]) -> Mapping[str, Any]:
-        return StagedState(state_dict, self._series.name, self._next, self._defer)
+        distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
+        return self._stage(state_dict, alone=not distributed or torch.distributed.get_world_size() == 1)
+
+    def _stage(self, state: Mapping[str, Any], *, alone: bool) -> StagedState:
+        staged = StagedState(
+            state, self._series.name, self._next, self._follow, defer=self._defer, alone=alone
+        )
+        earlier = [turn for turn in getattr(self._staged, "turns", ()) if not turn.ended.is_set()]
+        self._staged.turns = [*earlier, staged.turn]
+        return staged
+
+    def synchronize_staging(self) -> None:
+        """Note that DCP has started the save's thread. This is its last call in the caller's thread."""
+        if turns := getattr(self._staged, "turns", None):
+            turn = turns.pop()
+            turn.hand_over()
+            if turn.interrupts:  # the interrupted save must not begin beside this one
+                turn.ended.wait()
+
+    def _follow(self, save: BackgroundSave, turn: Turn) -> None:
+        self._next.turn = turn
+        saves().follow(save, self._series.name, turn, lambda: self._next.take_over(self._current))
 
     def reset(self, checkpoint_id: _FilePath | None = None) -> None:
         self._next.label = _label(checkpoint_id)
 
     def storage_meta(self) -> None:
         """Begin a save: this is DCP's first call in each, and comes before its collectives."""
-        self._current.take_over(self._next)
-        if not self._current.staged:
-            if future := background_future():  # with a stager of the caller's
-                saves().running.acquire()
-                saves().follow(future, self._series.name)
-            else:
-                saves().wait()
-        if self._current.error:
-            raise self._current.error
+        save = background_save() if self._next.turn is None else None
+        if save and save.in_own_pool:  # with a stager of the caller's
+            self._follow(save, saves().turns.take())
+        current = self._current
+        current.take_over(self._next)
+        current.written = False
+        with nullcontext(current.turn) if current.turn else saves().turns.take() as turn:
+            # The signal may have reached other ranks after their call, so that they save in the other order.
+            if turn.interrupts and current.identity is None:
+                saves().skipped_calls[self._series.name] += 1
+        current.identity = current.identity or saves().identity(self._series.name, current.label)
+        if current.error:
+            raise current.error
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
@@ -142,12 +182,16 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         return plans
 
     def write_data(self, plan: Any, planner: Any) -> Any:
+        identity, turn = self._current.identity, self._current.turn
+        if identity is None or self._current.written:
+            raise UsageError(what="A signal handler has used this Writer in mid-save: give it its own.")
+        self._current.written = True
         tensors: dict[Piece, torch.Tensor] = {}
         objects: dict[str, Any] = {}
         for item in plan.items:
             name = item.index.fqn
             if about := item.tensor_data:
-                check_tensor(name, tensor := local_tensor(planner.resolve_data(item)))
+                tensor = checked_local_tensor(name, planner.resolve_data(item))
                 box = (tuple(one) for one in (about.size, about.chunk.offsets, about.chunk.sizes))
                 tensors[Piece(name, dtype_name(tensor.dtype), *box)] = tensor
             else:
@@ -155,12 +199,22 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         paths = plan.planner_data if isinstance(plan.planner_data, dict) else {}
         names = dict.fromkeys(item.index.fqn for item in plan.items)
         metadata = {"objects": objects, "paths": {name: list(paths[name]) for name in names if name in paths}}
-        stored = self._series.write(self._rank, _in_host_memory(tensors), metadata)
-        return _completed([WriteResult(dcp_metadata.MetadataIndex(""), stored.stored_bytes, stored)])
+        with nullcontext(turn) if turn else saves().turns.take() as held:
+            stored = self._series.write(
+                self._rank, _in_host_memory(tensors, saves().staging_for(held)), metadata
+            )
+        # With the result and not with the plan, which a planner may replace with one that it has cached.
+        part = _RankPart(identity, stored)
+        return _completed([WriteResult(dcp_metadata.MetadataIndex(""), stored.stored_bytes, part)])
 
     def finish(self, metadata: Any, results: list[list[Any]]) -> None:
-        label = self._current.label
-        commit = self._series.commit([result.storage_data for (result,) in results], label, self._keep_last)
+        parts: list[_RankPart] = [result.storage_data for (result,) in results]
+        first_ranks = {part.identity: part.stored.rank for part in reversed(parts)}
+        if len(first_ranks) > 1:
+            evidence = sorted(f"rank {rank}: {identity}" for identity, rank in first_ranks.items())
+            raise SaveMismatchError(evidence=evidence[:5])
+        label = parts[0].identity.label
+        commit = self._series.commit([part.stored for part in parts], label, self._keep_last)
         metadata.storage_meta = dcp_metadata.StorageMeta(checkpoint_id=label, save_id=commit.snapshot)
 
     @classmethod
@@ -175,7 +229,7 @@ def _object_of(item: Any, planner: Any) -> object:
     return torch.load(io.BytesIO(planner.resolve_data(item).getvalue()), weights_only=False)
 
 
-def _in_host_memory(tensors: Mapping[Piece, torch.Tensor]) -> dict[Piece, ByteArray]:
+def _in_host_memory(tensors: Mapping[Piece, torch.Tensor], staging: Staging) -> dict[Piece, ByteArray]:
     """Return the tensors' bytes. Only `dcp.save` gives tensors that must be copied for that."""
     for piece, tensor in tensors.items():
         if tensor.nbytes != piece.nbytes:
@@ -186,7 +240,7 @@ def _in_host_memory(tensors: Mapping[Piece, torch.Tensor]) -> dict[Piece, ByteAr
     if scattered:
         require_memory(scattered, "a copy of the tensors that are not contiguous")
     elsewhere = {piece: tensor for piece, tensor in tensors.items() if not tensor.is_cpu}
-    copies = saves().staging.begin(elsewhere).result() if elsewhere else {}
+    copies = staging.begin(elsewhere).result() if elsewhere else {}
     return {piece: copies[piece] if piece in copies else bytes_of(one) for piece, one in tensors.items()}
 
 
@@ -209,10 +263,14 @@ class Reader(StorageReader):  # type: ignore[misc]
         )
         self._which = LATEST
         self._entry: Entry | None = None
+        self._commit: Commit | None = None
         self._objects: dict[str, Any] = {}
 
     def find(self, checkpoint_id: _FilePath | None = None) -> str | None:
-        """Return the id of the checkpoint that a load would read, or None if there is none."""
+        """Return the id of the checkpoint that a load would read, or None if there is none.
+
+        Like a load, this waits for the process's last save, and raises its failure.
+        """
         saves().wait()
         try:
             return self._series.find(_label(checkpoint_id) or LATEST).snapshot
@@ -229,7 +287,8 @@ class Reader(StorageReader):  # type: ignore[misc]
         saves().wait()
         which, self._which = self._which, LATEST
         commit = self._series.find(which)
-        entry = self._series.open(commit)
+        with self._series.reading(commit):
+            entry = self._series.open(commit)
         found, paths, objects = {}, {}, {}
         with parsing(entry.name):
             for name, tensor in entry.tensors.items():
@@ -243,6 +302,7 @@ class Reader(StorageReader):  # type: ignore[misc]
                 paths.update({name: _path(path) for name, path in fields.mapping("paths").items()})
         found.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
         self._which, self._entry, self._objects = which, entry, objects
+        self._commit = commit
         about = dcp_metadata.StorageMeta(checkpoint_id=commit.summary.get("label"), save_id=commit.snapshot)
         return dcp_metadata.Metadata(found, planner_data=paths, storage_meta=about)
 
@@ -261,7 +321,7 @@ class Reader(StorageReader):  # type: ignore[misc]
 
     def read_data(self, plan: Any, planner: Any) -> Any:
         entry, self._entry = self._entry, None
-        assert entry
+        assert entry and self._commit
         for item in plan.items:
             if item.type == LoadItemType.BYTE_IO:
                 with parsing(entry.name):
@@ -270,7 +330,8 @@ class Reader(StorageReader):  # type: ignore[misc]
                 torch.save(value, pickled := io.BytesIO())
                 pickled.seek(0)
                 planner.load_bytes(item, pickled)
-        _read_tensors(entry, (item for item in plan.items if item.type != LoadItemType.BYTE_IO), planner)
+        with self._series.reading(self._commit):
+            _read_tensors(entry, (item for item in plan.items if item.type != LoadItemType.BYTE_IO), planner)
         return _completed(None)
 
     @classmethod

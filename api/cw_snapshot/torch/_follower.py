@@ -27,6 +27,7 @@ class Follower:
 
     :param folder: keep the weights there, as `cw-snapshot weights follow` does, and not in this process's
         memory. The processes of a host can share one, and it outlasts them.
+    :param readers: a group, or "all", that may read the folder. By default only its owner may.
     :param key_file: with `passphrase`, opens an encrypted repository. The default is the commands' variables.
     """
 
@@ -36,11 +37,12 @@ class Follower:
         name: str,
         *,
         folder: _FilePath | None = None,
+        readers: str | int | None = None,
         key_file: _FilePath | None = None,
         passphrase: str | None = None,
     ) -> None:
         series = Series(repository, name, EntryKind.WEIGHTS, key_file=key_file, passphrase=passphrase)
-        self._replica = Replica(series, None if folder is None else FolderCopy(folder, name))
+        self._replica = Replica(series, None if folder is None else FolderCopy(folder, name, readers))
         self._lock = threading.Lock()
         self._staged: str | None = None
         self.version: int | None = None

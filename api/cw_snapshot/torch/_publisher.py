@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import operator
 import os
+import re
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Self
 
@@ -17,20 +19,25 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
-from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
-from cw_snapshot.tensors.errors import PublishFailedError
+from cw_snapshot.tensors import engine_names
+from cw_snapshot.tensors.errors import PublishFailedError, UnmergedAdapterError
 from cw_snapshot.tensors.folder import is_small_file
 from cw_snapshot.tensors.layout import ByteArray, Piece, unwrapped_names
 from cw_snapshot.tensors.publishing import VersionWriter
 from cw_snapshot.tensors.series import RepositoryLike, Series, check_keep_last
-from cw_snapshot.torch._staging import Staging, local_tensor
-from cw_snapshot.torch._values import check_tensor, dtype_name
+from cw_snapshot.torch._failures import wait_before_exit
+from cw_snapshot.torch._staging import Staging
+from cw_snapshot.torch._transformers import model_facts
+from cw_snapshot.torch._values import checked_local_tensor, dtype_name
 
 MAX_FILES_SIZE = 128 << 20
 """The most bytes of all small files together."""
 _FilePath = str | os.PathLike[str]
 
+_ROUTER_BIASES = ("*e_score_correction_bias", "*expert_bias")
+"""As transformers, and as Megatron and torchtitan, call them. Rounded, they send tokens to other experts."""
 _PATIENCE_SECONDS = 10
 _log = logging.getLogger("cw_snapshot")
 _publishers: weakref.WeakSet[Publisher] = weakref.WeakSet()
@@ -66,13 +73,15 @@ class Publisher:
     """Publishes versions of a model's weights under `name`, each as a lossless patch to the one before.
 
     If one fails in the background, its future has the cause, and the next optimizer step, `publish` or
-    `close` raises `PublishFailedError`, once.
+    `close` raises `PublishFailedError`, once. If none does, the process ends with status 5.
 
     :param repository: a directory or URL, as for `--repo`.
-    :param dtype: the type to which floating-point tensors are cast, except narrower ones.
+    :param dtype: the type to which floating-point tensors are cast. Narrower ones are not, nor are those that
+        the model keeps wider on purpose.
+    :param keep_dtype: patterns as in a shell, for the names of further tensors that are not cast.
     :param files: config.json and the tokenizer's files, for the replicas' folders: a folder, of which all
         files but weights are taken, or the contents by name.
-    :param keep_last: after each version, delete all but this many. Pinned ones stay.
+    :param keep_last: after each version, delete all but this many, and free their space. Pinned ones stay.
     :param group: the ranks that publish together: a gloo group that nothing else uses. By default these are
         all ranks if the state has DTensors, and else rank 0 alone.
     :param defer: as for a `Writer`, and so are `key_file` and `passphrase`.
@@ -84,10 +93,11 @@ class Publisher:
         name: str,
         *,
         dtype: torch.dtype | None = None,
+        keep_dtype: str | Sequence[str] = (),
         files: _FilePath | Mapping[str, bytes] | None = None,
         keep_last: int | None = 20,
         group: Any = None,
-        defer: bool = True,
+        defer: bool = False,
         key_file: _FilePath | None = None,
         passphrase: str | None = None,
     ) -> None:
@@ -99,7 +109,15 @@ class Publisher:
         self._series = Series(repository, name, EntryKind.WEIGHTS, key_file=key_file, passphrase=passphrase)
         self._series.previous()  # refuses a name that holds something else
         self._dtype, self._files, self._keep_last = dtype, _read_files(files), keep_last
+        facts = model_facts(self._files, dtype)
+        if facts.names != engine_names.EngineNames():
+            self._files[engine_names.FILE] = facts.names.encode()
+        self._in_float32 = facts.in_float32
+        self._keep_dtype = (*_ROUTER_BIASES, *([keep_dtype] if isinstance(keep_dtype, str) else keep_dtype))
+        self._keeps_dtype: dict[str, bool] = {}
+        """By name, so that the patterns are matched once."""
         self._group, self._staging = group, Staging(defer)
+        self._in_call = threading.Lock()
         self._writer: VersionWriter | None = None
         self._thread = ThreadPoolExecutor(1, "cw-snapshot publish")
         self._visible: Future[str] | None = None
@@ -108,19 +126,39 @@ class Publisher:
     def publish(self, state_dict: Mapping[str, torch.Tensor], *, version: int) -> Future[str]:
         """Publish the tensors as they are now. The future gives the version's id once replicas can see it.
 
-        This returns at once, unless the version before is still on its way.
+        This returns once they are copied. Before that it waits if the last version is still on its way.
 
         :param version: a label, such as the step. It may repeat or go back: "latest" is the last published.
         """
-        version = version_number(version)
-        state_dict = unwrapped(state_dict)
-        pieces, dtypes = self._describe(state_dict)
+        if not self._in_call.acquire(blocking=False):
+            raise UsageError(
+                what="A signal handler or a thread has called publish while another call copies."
+            )
+        try:
+            return self._publish(unwrapped(state_dict), version_number(version))
+        finally:
+            self._in_call.release()
+
+    def close(self) -> None:
+        """Wait for the last version and free the host memory. Call it before `destroy_process_group`."""
+        self._thread.submit(self._staging.close).result()
+        self._writer = None
+        self._staging.failures.raise_once()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _publish(self, state: Mapping[str, torch.Tensor], version: int) -> Future[str]:
+        pieces, dtypes = self._describe(state)
         if self._visible:
             self._visible.exception()  # it reads the same host memory
-        self._staging.raise_failure()
-        self._writer = self._writer or self._make_writer(state_dict)
+        self._staging.raise_before_next_copy(alone=self._group is None)
+        self._writer = self._writer or self._make_writer(state)
         try:
-            copied = self._staging.begin(state_dict, dtypes)
+            copied = self._staging.begin(state, dtypes)
         except Exception as error:
             if self._group is None:
                 raise
@@ -130,25 +168,36 @@ class Publisher:
         self._thread.submit(self._store, self._writer, pieces, copied, version, self._visible)
         return self._visible
 
-    def close(self) -> None:
-        """Wait for the last version and free the host memory. Call it before `destroy_process_group`."""
-        self._thread.submit(self._staging.close).result()
-        self._writer = None
-        self._staging.raise_failure()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
     def _describe(self, state: Mapping[str, torch.Tensor]) -> tuple[list[Piece], dict[str, torch.dtype]]:
-        dtypes = {}
         for name, tensor in state.items():
-            check_tensor(name, local_tensor(tensor))
-            wanted = self._dtype if self._dtype and tensor.is_floating_point() else tensor.dtype
-            dtypes[name] = wanted if wanted.itemsize <= tensor.itemsize else tensor.dtype
+            checked_local_tensor(name, tensor)
+        # Without a config the folder is not meant for an engine, and `apply` takes any names.
+        if {engine_names.MODEL_CONFIG, engine_names.ADAPTER_CONFIG} & self._files.keys():
+            unmerged = engine_names.unmerged_adapter_name(state, self._files)
+            if unmerged:
+                raise UnmergedAdapterError(name=unmerged)
+        cast = self._names_to_cast(state)
+        dtypes = {name: self._dtype if name in cast else tensor.dtype for name, tensor in state.items()}
         return [piece_of(name, state[name], dtype) for name, dtype in dtypes.items()], dtypes
+
+    def _names_to_cast(self, state: Mapping[str, torch.Tensor]) -> set[str]:
+        if self._dtype is None:
+            return set()
+        width = self._dtype.itemsize
+        floats = {name: tensor for name, tensor in state.items() if tensor.is_floating_point()}
+        wide = sum(tensor.numel() for tensor in floats.values() if tensor.itemsize > width)
+        # In a model that is mostly narrow already, somebody has chosen to keep the wide tensors.
+        if 2 * wide < sum(tensor.numel() for tensor in floats.values()):
+            names = [name for name, tensor in floats.items() if tensor.itemsize == width]
+        else:
+            names = [name for name, tensor in floats.items() if tensor.itemsize >= width]
+        return {name for name in names if not self._is_kept(name)}
+
+    def _is_kept(self, name: str) -> bool:
+        if name not in self._keeps_dtype:
+            by_pattern = any(fnmatchcase(name, pattern) for pattern in self._keep_dtype)
+            self._keeps_dtype[name] = by_pattern or any(re.search(part, name) for part in self._in_float32)
+        return self._keeps_dtype[name]
 
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):
@@ -197,7 +246,7 @@ class Publisher:
             cause = " ".join(f"{type(error).__name__}: {error}".split())
             failure = PublishFailedError(version=version, name=self._series.name, what=what, evidence=[cause])
             failure.__cause__ = error
-            self._staging.fail_next_step(failure)
+            self._staging.failures.add(failure)
             if not visible.done():
                 visible.set_exception(error)
 
@@ -224,14 +273,10 @@ def _read_files(files: _FilePath | Mapping[str, bytes] | None) -> dict[str, byte
         raise UsageError(what=f"files must be a folder with config.json and the like: {error}") from error
 
 
-def _finish_at_exit() -> None:
+def _wait_for_last_versions() -> None:
     for publisher in list(_publishers):
-        try:
-            publisher.close()
-        except CwError as error:
-            _log.error("%s", error)
+        publisher._thread.shutdown()
 
 
-# Unlike `atexit`, this runs while thread pools still take work.
-threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]
+wait_before_exit(_wait_for_last_versions)
 os.register_at_fork(after_in_child=_publishers.clear)

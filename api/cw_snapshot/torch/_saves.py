@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
-import logging
 import os
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, NoReturn
@@ -19,17 +17,39 @@ from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.default_planner import create_default_local_save_plan
 from torch.distributed.tensor import DTensor
 
-from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.tensors.errors import SaveFailedError
+from cw_snapshot.errors import UsageError
+from cw_snapshot.tensors.errors import SaveFailedError, UnsupportedTorchError
 from cw_snapshot.tensors.layout import ByteArray
-from cw_snapshot.torch._staging import Staging, local_tensor, tensor_of
-from cw_snapshot.torch._values import check_tensor, decode_value, encode_value
+from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
+from cw_snapshot.torch._failures import wait_before_exit
+from cw_snapshot.torch._staging import Staging, tensor_of
+from cw_snapshot.torch._torch_versions import NEWEST, OLDEST
+from cw_snapshot.torch._turns import Turn, Turns
+from cw_snapshot.torch._values import checked_local_tensor, decode_value, encode_value
 
 _Build = Callable[[Mapping[str, ByteArray]], Any]
 """Makes a part of the state again, from the copies of its tensors."""
 _CONTAINERS = (torch.Tensor, Mapping, list)
 
-_log = logging.getLogger("cw_snapshot")
+
+@dataclass(frozen=True)
+class SaveIdentity:
+    """What the ranks of a save must agree on. DCP pairs their calls only by order."""
+
+    name: str
+    label: str | None
+    skipped_calls: int | None
+    """How many of this rank's calls may have changed the order: those that raised before they reached the
+    other ranks, and those that overtook another. None if the label is new, and so tells the saves apart.
+    """
+
+    def __str__(self) -> str:
+        skipped = (
+            f", after {self.skipped_calls} calls that raised or overtook another"
+            if self.skipped_calls
+            else ""
+        )
+        return f"{self.name} with the label {self.label!r}{skipped}"
 
 
 class Saves:
@@ -37,24 +57,35 @@ class Saves:
 
     def __init__(self) -> None:
         self.staging = Staging()
-        self.running = threading.Lock()
-        """Held from the call of a save until its end. Two would share the memory and mix collectives."""
+        self.turns = Turns()
+        self.skipped_calls: Counter[str] = Counter()
+        """By name: see `SaveIdentity`."""
+        self._last_labels: dict[str, str | None] = {}
 
     def wait(self) -> None:
-        with self.running:
-            pass
+        """Return when the running save has ended, and raise a failure that no call has raised yet."""
+        self.turns.take().end()
+        self.staging.failures.raise_once()
 
-    def follow(self, future: Future[Any], name: str) -> None:
-        """Release `running` when the future is done, and pass its failure on to the training loop."""
+    def staging_for(self, turn: Turn) -> Staging:
+        return Staging() if turn.interrupts else self.staging
 
-        def end(_: object) -> None:
-            if error := future.exception():
-                failure = SaveFailedError(name=name, evidence=_causes(error))
-                failure.__cause__ = error
-                self.staging.fail_next_step(failure)
-            self.running.release()
+    def identity(self, name: str, label: str | None) -> SaveIdentity:
+        """Return the identity of the save that begins now."""
+        is_new = label is not None and label != self._last_labels.get(name)
+        self._last_labels[name] = label
+        return SaveIdentity(name, label, None if is_new else self.skipped_calls[name])
 
-        future.add_done_callback(end)
+    def follow(self, save: BackgroundSave, name: str, turn: Turn, before_repeat: Callable[[], None]) -> None:
+        """End the turn with the save, and pass its failure on to the training loop."""
+        turn.hand_over()
+        save.follow(before_repeat, partial(self.note_failure, name))
+        save.future.add_done_callback(lambda _: turn.end())
+
+    def note_failure(self, name: str, error: BaseException) -> None:
+        failure = SaveFailedError(name=name, evidence=_causes(error))
+        failure.__cause__ = error
+        self.staging.failures.add(failure)
 
 
 @cache
@@ -62,17 +93,12 @@ def saves() -> Saves:
     return Saves()
 
 
-def _finish_at_exit() -> None:
+def _wait_for_last_save() -> None:
     if saves.cache_info().currsize:
-        saves().wait()
-        try:
-            saves().staging.raise_failure()
-        except CwError as error:
-            _log.error("%s", error)
+        saves().turns.take().end()
 
 
-# Unlike `atexit`, this runs while thread pools still take work.
-threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]
+wait_before_exit(_wait_for_last_save)
 os.register_at_fork(after_in_child=saves.cache_clear)
 
 
@@ -84,24 +110,6 @@ def _causes(error: BaseException) -> list[str]:
     return [f"rank {rank}: {text}" for text, rank in first.items()][:5] or [
         f"{type(error).__name__}: {error}"
     ]
-
-
-def background_future() -> Future[Any] | None:
-    """Return the future of the `dcp.async_save` that this thread runs, if it runs one.
-
-    DCP tells a writer neither that a save has ended nor that it has failed in a planner, in a collective or
-    on another rank. Only this future does, and the thread pool's frame is the one place that has it.
-    """
-    frame, within = inspect.currentframe(), False
-    while frame:
-        module = frame.f_globals.get("__name__", "")
-        within = within or module.startswith("torch.distributed.checkpoint._async_")
-        if within and module == "concurrent.futures.thread":
-            future = getattr(frame.f_locals.get("self"), "future", None)
-            if isinstance(future, Future):
-                return future
-        frame = frame.f_back
-    return None
 
 
 def refuse_process_mode() -> NoReturn:
@@ -116,10 +124,12 @@ class SaveInProgress(threading.local):
     """What a Writer knows of the save that each thread runs."""
 
     label: str | None = None
-    staged: bool = False
-    """The save holds `Saves.running` since its call."""
+    turn: Turn | None = None
+    """Of a background save, which keeps it until its end."""
     error: Exception | None = None
     """Why its state could not be copied."""
+    identity: SaveIdentity | None = None
+    written: bool = False
 
     def take_over(self, other: SaveInProgress) -> None:
         """Move the fields here, so that the next save of this thread begins without them."""
@@ -130,23 +140,35 @@ class SaveInProgress(threading.local):
 class StagedState(Mapping[str, Any]):
     """A state as it was when this was made. The thread that reads it first waits for the copy, and saves it.
 
-    Making it waits for the save before, and raises that one's failure.
+    Making it waits for the save before. With `alone` it raises that one's failure, and its own. Otherwise it
+    raises only what all ranks raise: a rank that leaves out a save would pair its next with the others' last.
+
+    :param claim: called in DCP's thread with the turn and the save, which the Writer then follows.
     """
 
-    def __init__(self, state: Mapping[str, Any], name: str, save: SaveInProgress, defer: bool) -> None:
-        self._saves, self._name, self._save = saves(), name, save
+    def __init__(
+        self,
+        state: Mapping[str, Any],
+        name: str,
+        save: SaveInProgress,
+        claim: Callable[[BackgroundSave, Turn], None],
+        *,
+        defer: bool,
+        alone: bool,
+    ) -> None:
+        self._name, self._save, self._claim = name, save, claim
         self._label, save.label = save.label, None
+        self._caller = threading.get_ident()
         self._state: dict[str, Any] | None = None
-        self._saves.running.acquire()
+        self._error: Exception | None = None
+        self.turn = saves().turns.take()
         # DCP may fail before it reads this.
-        self._release = weakref.finalize(self, self._saves.running.release)
+        self._release = weakref.finalize(self, self.turn.end)
         try:
-            staging, tensors = self._saves.staging, dict[str, torch.Tensor]()
-            staging.raise_failure()
-            self._build = _capture("", state, tensors)
-            staging.defer = defer
-            self._copied = staging.begin(tensors)
+            saves().staging.raise_before_next_copy(alone=alone)
+            self._begin_copy(state, defer=defer, alone=alone)
         except BaseException:
+            saves().skipped_calls[name] += 1
             self._release()
             raise
 
@@ -163,11 +185,25 @@ class StagedState(Mapping[str, Any]):
         self._begin_save()
         refuse_process_mode()
 
+    def _begin_copy(self, state: Mapping[str, Any], *, defer: bool, alone: bool) -> None:
+        staging = saves().staging_for(self.turn)
+        staging.defer = defer
+        tensors: dict[str, torch.Tensor] = {}
+        try:
+            self._build = _capture("", state, tensors)
+            self._copied = staging.begin(tensors)
+        except Exception as error:
+            if alone:
+                raise
+            self._error = error
+
     def _read(self) -> dict[str, Any]:
         if self._state is None:
             self._state = {}
             self._begin_save()
             try:
+                if self._error:
+                    raise self._error
                 self._state = self._build(self._copied.result())
             except Exception as error:
                 # The Writer raises it in a step whose errors DCP tells the other ranks.
@@ -175,23 +211,28 @@ class StagedState(Mapping[str, Any]):
         return self._state
 
     def _begin_save(self) -> None:
-        if (future := background_future()) and self._release.detach():
-            self._saves.follow(future, self._name)
-            self._save.staged, self._save.label = True, self._save.label or self._label
-        else:
-            self._release()
+        self._save.label = self._save.label or self._label
+        background = background_save()
+        if background and self._release.detach():
+            self._claim(background, self.turn)
+            return
+        if threading.get_ident() != self._caller:
+            # Nothing would tell us when this save ends, so the next one would overwrite its copy.
+            self._error = UnsupportedTorchError(version=torch.__version__, oldest=OLDEST, newest=NEWEST)
+            saves().note_failure(self._name, self._error)
+        self._release()
 
 
 def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
     """Note a value as it is now, and add its tensors to `tensors`. This descends as DCP's planner does."""
     if isinstance(value, ShardedTensor):
         shards = {
-            tuple(shard.metadata.shard_offsets): _capture_tensor(key, shard.tensor, shard.tensor, tensors)
+            tuple(shard.metadata.shard_offsets): _capture_tensor(key, shard.tensor, tensors)
             for shard in value.local_shards()
         }
         return lambda copies: _StagedShards.of(value, {at: build(copies) for at, build in shards.items()})
     if isinstance(value, torch.Tensor):
-        local = _capture_tensor(key, value, local_tensor(value), tensors)
+        local = _capture_tensor(key, value, tensors)
         if isinstance(value, DTensor):
             spec = value._spec
             return lambda copies: DTensor(local(copies), spec, requires_grad=False)
@@ -206,10 +247,8 @@ def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
     return partial(lambda encoded, _: decode_value(encoded), encode_value(key, value))
 
 
-def _capture_tensor(
-    key: str, given: torch.Tensor, local: torch.Tensor, tensors: dict[str, torch.Tensor]
-) -> _Build:
-    check_tensor(key, local)
+def _capture_tensor(key: str, given: torch.Tensor, tensors: dict[str, torch.Tensor]) -> _Build:
+    local = checked_local_tensor(key, given)
     # The shards of a ShardedTensor have one key.
     name = f"{key} ({len(tensors)})" if key in tensors else key
     tensors[name], dtype, shape = given, local.dtype, local.shape

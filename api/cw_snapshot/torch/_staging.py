@@ -1,8 +1,8 @@
-"""Copying tensors into host memory without stopping the training for it.
+"""Copying tensors into host memory.
 
-Only `optimizer.step()` changes parameters and optimizer state. So they are copied during the next forward and
-backward pass, and a hook makes the next step wait. Everything else, such as BatchNorm's buffers, is copied
-at once.
+By default all are copied in the call; on a GPU that only queues the copy. With `defer`, the caller promises
+that only `optimizer.step()` changes parameters and optimizer state. Those are then copied during the next
+forward and backward pass, and a hook makes the next step wait.
 """
 
 from __future__ import annotations
@@ -24,11 +24,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from cw_snapshot.tensors.errors import TensorChangedError
 from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import ByteArray
+from cw_snapshot.torch._failures import PendingFailures
 
 Key = TypeVar("Key", bound=Hashable)
 
 _ALIGNMENT = 64
-_GROWTH = 1 << 30
+_ROOM_TO_STORE = 64 << 20
+"""The bytes that a copy must leave free, for the smallest buffers with which it can be stored."""
+_GROWTH = 256 << 20
 """The bytes that are allocated between two checks of the host's memory."""
 
 _stagings: list[weakref.ref[Staging]] = []
@@ -40,13 +43,15 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a DTensor, or the tensor itself, without a wrapper that only marks it."""
     if isinstance(tensor, DTensor):
         tensor = tensor._local_tensor
-    # As torchao's for training in float8. The result of a collective is not there yet.
-    if hasattr(tensor, "__tensor_flatten__") and not hasattr(tensor, "trigger_wait"):
-        inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
-        inner = [one for one in inner if (one.shape, one.dtype) == (tensor.shape, tensor.dtype)]
-        if len(inner) == 1:
-            return inner[0]
-    return tensor
+    # The result of a collective is not there yet.
+    if not hasattr(tensor, "__tensor_flatten__") or hasattr(tensor, "trigger_wait"):
+        return tensor
+    names, context = tensor.__tensor_flatten__()
+    parts = [getattr(tensor, name) for name in names]
+    alike = [part for part in parts if (part.shape, part.dtype) == (tensor.shape, tensor.dtype)]
+    # What else a wrapper holds may be a scale. torchao's for float8 training holds only caches and options.
+    only_marks = (len(parts) == 1 and not context) or type(tensor).__module__.startswith("torchao.")
+    return alike[0] if len(alike) == 1 and only_marks else tensor
 
 
 def bytes_of(tensor: torch.Tensor) -> ByteArray:
@@ -80,15 +85,20 @@ class Staging:
         first step after a Staging was made.
     """
 
-    def __init__(self, defer: bool = True) -> None:
+    def __init__(self, defer: bool = False) -> None:
         self.defer = defer
+        self.failures = PendingFailures()
+        """The next step of any optimizer raises these, before it changes anything."""
+        self._stepped = False
+        """Whether a step has begun since the last copy."""
+        self._earlier_failures = 0
+        """How many failures there had been at the last copy."""
         self._memory: ByteArray = np.empty(0, np.uint8)
         self._pinned = False
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
         self._buffers: list[tuple[ByteArray, torch.Tensor]] = []
         self._streams: dict[torch.device, Any] = {}
         self._copying: _BackgroundCopy | None = None
-        self._failure: BaseException | None = None
         _register_hooks()
         _stagings.append(weakref.ref(self, _stagings.remove))
 
@@ -136,15 +146,17 @@ class Staging:
         self._copying = _BackgroundCopy(later, streams, arrays)
         return self._copying.done
 
-    def fail_next_step(self, error: BaseException) -> None:
-        """Make the next step of any optimizer raise this error, before it changes anything."""
-        self._failure = error
+    def raise_before_next_copy(self, *, alone: bool) -> None:
+        """Raise an earlier failure, unless this rank might be the only one to do so.
 
-    def raise_failure(self) -> None:
-        """Raise the error that is meant for the next step now, and not again."""
-        if error := self._failure:
-            self._failure = None
-            raise error
+        Ranks learn of a failure at different steps. So after a step the others may have raised it already,
+        and it is left to this rank's next step.
+        """
+        is_new_to_all = self.failures.added > self._earlier_failures and not self._stepped
+        self._stepped = False
+        self._earlier_failures = self.failures.added
+        if alone or is_new_to_all:
+            self.failures.raise_once()
 
     def close(self) -> None:
         """Wait for the copy, and give up the memory. It is freed with the last of its arrays."""
@@ -154,7 +166,8 @@ class Staging:
     def _before_step(self) -> None:
         if copying := self._copying:
             copying.allow_changes()
-        self.raise_failure()
+        self._stepped = True
+        self.failures.raise_once()
 
     def _wait(self) -> None:
         if self._copying:
@@ -251,13 +264,13 @@ def copyable(buffer: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, 
 def _host_memory(nbytes: int, pinned: bool) -> ByteArray:
     """Allocate, checking all along: the other ranks of the node are doing the same."""
     purpose = "a copy of the tensors"
-    require_memory(nbytes, purpose)
+    require_memory(nbytes + min(nbytes, _ROOM_TO_STORE), purpose)
     # torch's allocator would round pinned memory up to a power of two, and never free it. Shared, as CUDA's
     # own is, since a fork copies private pinned pages at once.
     memory = np.frombuffer(mmap.mmap(-1, nbytes or 1), np.uint8) if pinned else np.empty(nbytes, np.uint8)
     for start in range(0, nbytes, _GROWTH):
         if start:
-            require_memory(nbytes - start, purpose)
+            require_memory(nbytes - start + _ROOM_TO_STORE, purpose)
         memory[start : start + _GROWTH : mmap.PAGESIZE] = 0
     if pinned:
         runtime, address, portable = torch.cuda.cudart(), memory.ctypes.data, 1
@@ -273,6 +286,9 @@ def _owned_by_optimizers() -> dict[int, int]:
         # A CUDA graph repeats a step without its hooks.
         if not any(group.get("capturable") for group in optimizer.param_groups):
             for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+                # A step leaves a frozen parameter alone, and merging an adapter changes it.
+                if isinstance(parameter, torch.nn.Parameter) and not parameter.requires_grad:
+                    continue
                 state = optimizer.state.get(parameter)
                 tensors += [parameter, *(state.values() if isinstance(state, dict) else ())]
     plain = (local_tensor(one) for one in tensors if isinstance(one, torch.Tensor))

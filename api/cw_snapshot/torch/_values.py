@@ -19,10 +19,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch.distributed.tensor import DTensor
 
 from cw_snapshot.tensors.errors import UnsupportedValueError
 from cw_snapshot.tensors.layout import DTYPES
-from cw_snapshot.torch._staging import bytes_of, tensor_of
+from cw_snapshot.torch._staging import bytes_of, local_tensor, tensor_of
 
 _EXACT_INTEGERS = 1 << 53
 """From here on, other readers of JSON round."""
@@ -47,10 +48,15 @@ def dtype_named(name: str) -> torch.dtype:
     return getattr(torch, name)
 
 
-def check_tensor(key: str, tensor: torch.Tensor) -> None:
-    """Raise `UnsupportedValueError` unless the tensor is all in its elements' bytes."""
-    if what := _unsupported(tensor):
+def checked_local_tensor(key: str, tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a tensor, as `local_tensor` does.
+
+    :raises UnsupportedValueError: the shard's bytes are not all that there is to it.
+    """
+    local = local_tensor(tensor)
+    if what := _unsupported_sharding(tensor) or _unsupported(local):
         raise UnsupportedValueError(key=key, what=what)
+    return local
 
 
 def encode_value(key: str, value: object) -> Any:
@@ -74,6 +80,16 @@ def decode_value(encoded: Any) -> Any:
         raise ValueError(f"{type(error).__name__}: {str(error)[:200]}") from error
 
 
+def _unsupported_sharding(tensor: torch.Tensor) -> str:
+    if isinstance(tensor, DTensor):
+        is_partial = any(placement.is_partial() for placement in tensor.placements)
+        return "a DTensor of partial values, which are yet to be reduced" if is_partial else ""
+    # These tell DCP that a plain tensor is a shard. Its copy would pass for the whole tensor.
+    if hasattr(tensor, "global_offsets") or hasattr(tensor, "__create_write_items__"):
+        return "a tensor that describes its own shards, as a CheckpointableTensor does"
+    return ""
+
+
 def _unsupported(tensor: torch.Tensor) -> str:
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         return f"a tensor of the class {type(tensor).__name__}"
@@ -81,6 +97,8 @@ def _unsupported(tensor: torch.Tensor) -> str:
         return "a sparse or nested tensor"
     if tensor.is_meta:
         return "a tensor on the meta device"
+    if tensor.numel() and not tensor.untyped_storage().nbytes():
+        return "a tensor whose storage was freed"
     return "" if dtype_name(tensor.dtype) in DTYPES else f"a tensor of {tensor.dtype}"
 
 

@@ -6,6 +6,7 @@ leaves a small file at its path, with the id of its entry, once that is durable.
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 from collections import Counter, OrderedDict, defaultdict
@@ -20,6 +21,8 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import CheckpointIO, TorchCheckpointIO
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.checkpoint import state_dict as sharded
@@ -39,6 +42,7 @@ _FilePath = str | os.PathLike[str]
 _Place = tuple[Any, ...]
 """The keys and indexes that lead to a tensor."""
 
+_PERIODIC_HOOKS = ("on_train_batch_end", "on_train_epoch_end", "on_validation_end")
 _POINTER_SCHEMA = "cw-snapshot/lightning/1"
 _POINTER_START = json.dumps({"schema": _POINTER_SCHEMA})[:-1].encode()
 _OUTLINE = "lightning"
@@ -46,9 +50,10 @@ _OUTLINE = "lightning"
 
 
 class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
-    """Saves a Trainer's checkpoints under `name`, in the background: `Trainer(plugins=[checkpoints])`.
+    """Saves a Trainer's checkpoints under `name`: `Trainer(plugins=[checkpoints])`.
 
-    The arguments are a `Writer`'s. `ModelCheckpoint` decides when to save and what to keep.
+    The arguments are a `Writer`'s. `ModelCheckpoint` decides when to save and what to keep, and its periodic
+    saves run in the background. Any other save is durable when its call returns.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         repository: RepositoryLike,
         name: str,
         *,
-        defer: bool = True,
+        defer: bool = False,
         key_file: _FilePath | None = None,
         passphrase: str | None = None,
     ) -> None:
@@ -138,14 +143,18 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         writer = Writer(self._series.repository, self._name, defer=defer)
         # What `dcp.async_save` does. That refuses a default group with only NCCL, even with `no_dist`.
         self._saving = saving = _ThreadBasedAsyncCheckpointExecutor().execute_save(
-            writer.stage(state),
+            writer._stage(state, alone=group is None),
             storage_writer=writer,
             checkpoint_id=PurePath(path).name,
             process_group=group,
             no_dist=group is None,
         )
+        writer.synchronize_staging()
         if first:
             self._pending.append(self._files.submit(self._point, os.fspath(path), saving))
+        # Others go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
+        if not _is_periodic_save():
+            self.teardown()
 
     def _load(self, path: _FilePath, shards: Mapping[str, Any], group: Any) -> dict[str, Any] | None:
         """Return the checkpoint, with the DTensors of `shards` filled in place. None for Lightning's own."""
@@ -194,7 +203,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
 
     def _delete(self, ref: SnapshotRef | None) -> None:
         if ref and ref.job == self._name:
-            self._series.delete([ref.snapshot])
+            self._series.retention.delete([ref.snapshot])
 
 
 class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[misc]
@@ -271,6 +280,24 @@ def _take_apart(checkpoint: Mapping[str, Any]) -> tuple[Any, dict[str, tuple[_Pl
         return value
 
     return outline(checkpoint, ()), tensors
+
+
+def _is_periodic_save() -> bool:
+    """Return whether an unchanged `ModelCheckpoint` has called for this save, on its schedule.
+
+    Only the stack tells that. If it looks otherwise in another version of Lightning, all saves block.
+    """
+    frame = inspect.currentframe()
+    while frame and frame.f_code is not Trainer.save_checkpoint.__code__:
+        frame = frame.f_back
+    frame = frame and frame.f_back
+    # Through frames of ModelCheckpoint alone: a subclass may use the file afterwards.
+    while frame and frame.f_globals.get("__name__") == ModelCheckpoint.__module__:
+        if frame.f_code.co_name in _PERIODIC_HOOKS:
+            caller = frame.f_back
+            return caller is not None and caller.f_globals.get("__name__", "").startswith("lightning.")
+        frame = frame.f_back
+    return False
 
 
 def _averages_weights(checkpoint: Mapping[str, Any]) -> bool:

@@ -21,6 +21,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.tensors.errors import NoEntryError
 from cw_snapshot.tensors.series import LATEST, Series
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._dcp_thread import was_pruned
 
 __all__ = ["RepositoryCheckpointManager"]
 
@@ -53,7 +54,7 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         async_mode: str = "async"
         """With "disabled" the training waits for each save. The two other modes are the same here."""
         defer: bool = True
-        """As for a `Writer`."""
+        """As for a `Writer`. In torchtitan's own loop, only the optimizers change parameters."""
         key_file: str | None = None
         """Opens an encrypted repository. The default is the commands' variables. There is no field for a
         passphrase, since torchtitan logs its configuration.
@@ -104,7 +105,12 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         label = checkpoint_id.rpartition("/")[2]
         writer = self._writer(self._is_purge_exempt(self._parse_step(label)))
         if async_mode == AsyncMode.DISABLED:
-            dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
+            try:
+                dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
+            except dcp.CheckpointException as error:
+                if not was_pruned(error):
+                    raise
+                dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
             return None
         return dcp.async_save(state_dict, storage_writer=writer, checkpoint_id=label, process_group=self.pg)
 

@@ -59,7 +59,12 @@ def filled(number: int, device: str) -> torch.Tensor:
 
 def main() -> None:
     repository = Repository.init(open_backend(sys.argv[1], create=True))
-    writer, reader = Writer(repository, NAME), Reader(repository, NAME)
+    for defer in (False, True):
+        check(Writer(repository, NAME, defer=defer), Reader(repository, NAME))
+    print("ok")
+
+
+def check(writer: Writer, reader: Reader) -> None:
     numbers = [filled(number, "cuda") for number in range(4)]
     weights, statistics = [filled(0, "cuda") for _ in range(TENSORS)], filled(0, "cuda")
     optimizer = StepNumberOptimizer(weights, numbers[1:])
@@ -87,7 +92,6 @@ def main() -> None:
         assert all(torch.equal(one.cpu(), filled(weight, "cpu")) for one in weights), f"{label} is torn"
         assert torch.equal(statistics.cpu(), filled(statistic, "cpu")), f"{label} is torn"
     writer.close()
-    print("ok")
 
 
 if __name__ == "__main__":

@@ -239,6 +239,7 @@ class TakeParticipant(Participant):
             self._settings,
             lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
             owner_of(self._record) if self._record else ROOT,
+            restorable=False,
         )
         predictor, evidence = TakePredictor(self._request.job, self._settings), []
         node, predicted = self._inspect(predictor)

@@ -88,14 +88,20 @@ def tree_writer(
     settings: Settings,
     progress: Callable[[WriteStats], None],
     owner: str = ROOT,
+    *,
+    restorable: bool = True,
 ) -> ParallelWriter:
     """Return the writer that stores one tree's data in the repository. Its threads run at background
     priority, and it shares its memory budget with the writers of other takes.
 
     :param owner: the job's owner.
+    :param restorable: see `PackUploader`.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
-    writer = ParallelWriter(repository, broker, settings, memory=writer_memory(settings), progress=progress)
+    memory = writer_memory(settings)
+    writer = ParallelWriter(
+        repository, broker, settings, memory=memory, progress=progress, restorable=restorable
+    )
     writer.share(owner, budgets)
     return writer
 

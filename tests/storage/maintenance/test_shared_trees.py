@@ -11,8 +11,9 @@ import pytest
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.directory import DirectoryBackend
-from cw_snapshot.storage.catalog.bad_marks import mark_bad
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad
 from cw_snapshot.storage.catalog.locations import read_locations
+from cw_snapshot.storage.catalog.pins import list_pins, pin
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.format.commit import NodeManifest
@@ -151,3 +152,33 @@ def test_a_copy_relies_only_on_sound_entries(source: Repository, target: Reposit
     mark_bad(target, first.ref) if marked else target.delete_snapshot(first.ref)
     assert copying.copy(second).seen_bytes == 2 * SIZE
     assert is_whole(target, second)
+
+
+def test_a_copy_has_its_pin_and_its_mark_before_its_commit(source: Repository, target: Repository) -> None:
+    pinned, bad = checkpoint(source), checkpoint(source)
+    pin(source, pinned.ref)
+    mark_bad(source, bad.ref)
+    at_commit, real = [], target.add_commit
+
+    def add_after_a_prune(commit):
+        at_commit.append((list_pins(target), bad_snapshots(target)))
+        prune(target, PruneOptions())  # it deletes pins and marks that have no commit
+        return real(commit)
+
+    target.add_commit = add_after_a_prune
+    for commit in (pinned, bad):
+        copier(source, target).copy(commit)
+    assert at_commit == [({pinned.ref}, set()), ({pinned.ref}, {bad.ref})]
+    assert (list_pins(target), bad_snapshots(target)) == at_commit[1]
+
+
+@pytest.mark.parametrize("content", [None, b"{}"])
+def test_verify_warns_of_a_spare_config_that_would_not_help(
+    source: Repository, content: bytes | None
+) -> None:
+    warnings = []
+    source.warn = warnings.append
+    verify_repository(source, threads=1, share=0)
+    source.backend.put("spare/config", content) if content else source.backend.delete("spare/config")
+    verify_repository(source, threads=1, share=0)
+    assert [warning.code for warning in warnings] == ["spare-config"]

@@ -1,0 +1,94 @@
+"""The thread in which DCP runs a background save.
+
+DCP tells a writer neither that a save has ended nor that it has failed in a planner, in a collective or on
+another rank. Only the save's future does, and the thread pool's frame is the one place that has it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch.distributed.checkpoint import CheckpointException
+
+from cw_snapshot.storage.errors import PrunedMeanwhileError
+
+_DCP = "torch.distributed.checkpoint"
+_REPETITIONS = 2
+
+
+@dataclass(frozen=True)
+class BackgroundSave:
+    """A save that a thread pool is running for DCP."""
+
+    future: Future[Any]
+    run: Callable[[], Any]
+    """Runs the whole save, with DCP's collectives."""
+    in_own_pool: bool
+    """Whether the pool is certainly DCP's. Before torch 2.9 it looks like a user's that runs `dcp.save`."""
+
+    def follow(self, before_repeat: Callable[[], None], on_failure: Callable[[BaseException], None]) -> None:
+        """Repeat the save if a prune has taken its data, and report a failure before the future has it.
+
+        That happens to a job that was restored long after its take. DCP gives all ranks the same error, so
+        all repeat the save, and their copies of the state are still in memory.
+        """
+        future = self.future
+        fail = future.set_exception
+
+        def repeat_or_fail(error: BaseException) -> None:
+            del future.set_exception
+            for _ in range(_REPETITIONS):
+                if not was_pruned(error):
+                    break
+                before_repeat()
+                try:
+                    result = self.run()
+                except BaseException as again:
+                    error = again
+                else:
+                    future.set_result(result)
+                    return
+            on_failure(error)
+            fail(error)
+
+        future.set_exception = repeat_or_fail  # type: ignore[method-assign, assignment]
+        # The function holds the state's copy, which must go with the save and not with its future.
+        future.add_done_callback(lambda done: vars(done).pop("set_exception", None))
+
+
+def was_pruned(error: BaseException) -> bool:
+    """Return whether a save has failed only because a prune took its data before the commit."""
+    failures = error.failures.values() if isinstance(error, CheckpointException) else ()
+    return bool(failures) and all(isinstance(cause, PrunedMeanwhileError) for cause, _ in failures)
+
+
+def background_save() -> BackgroundSave | None:
+    """Return the `dcp.async_save` that this thread runs. None if it runs none in a way that we know."""
+    frame = inspect.currentframe()
+    while frame:
+        if frame.f_globals.get("__name__") == "concurrent.futures.thread":
+            return _save_of(frame.f_locals.get("self"))
+        frame = frame.f_back
+    return None
+
+
+def _save_of(item: Any) -> BackgroundSave | None:
+    try:
+        # Python 3.14 keeps the call in a tuple.
+        function, arguments, keywords = (
+            item.task if hasattr(item, "task") else (item.fn, item.args, item.kwargs)
+        )
+        future = item.future
+    except (AttributeError, TypeError, ValueError):
+        return None
+    # Any other function may do more after the save, so its future says nothing about the save.
+    module = str(getattr(function, "__module__", ""))
+    if not module.startswith(_DCP) or not isinstance(future, Future):
+        return None
+    run = partial(function, *arguments, **keywords)
+    return BackgroundSave(future, run, in_own_pool=not module.endswith(".state_dict_saver"))

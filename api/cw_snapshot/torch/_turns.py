@@ -1,0 +1,78 @@
+"""One save at a time in a process: two would share the copy's memory, and mix their collectives.
+
+The exception is a save in a signal handler that has interrupted the call of another. That call can't go on
+before the handler returns, so the handler's save goes first, with memory of its own.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+
+from cw_snapshot.errors import UsageError
+
+_INTERRUPTED_SECONDS = 1.0
+"""How long a handler waits for the save that it has interrupted: DCP may have started its thread already."""
+_HOLDERS_OF_LOCKS = {
+    ("concurrent.futures.thread", "submit"),
+    ("cw_snapshot.torch._staging", "_compare_versions"),
+}
+"""The functions that hold a lock which every save needs, by module and name."""
+
+
+class Turn:
+    """A save's right to run. It belongs to the calling thread until `hand_over`."""
+
+    def __init__(self, turns: Turns) -> None:
+        self._turns = turns
+        self.caller: int | None = threading.get_ident()
+        self.interrupts = False
+        """Whether this runs in a signal handler, while the interrupted call has the turn."""
+        self.ended = threading.Event()
+
+    def hand_over(self) -> None:
+        """Note that another thread goes on with the save, so that the caller can wait for it."""
+        self.caller = None
+
+    def end(self) -> None:
+        self._turns._end(self)
+
+    def __enter__(self) -> Turn:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+
+class Turns:
+    """Gives out the turns of one process."""
+
+    def __init__(self) -> None:
+        self._holder: dict[None, Turn] = {}
+        """Has the running turn. `setdefault` takes it in one step, which no signal handler can divide."""
+
+    def take(self) -> Turn:
+        """Wait until the running save has ended."""
+        _refuse_within_lock()
+        turn = Turn(self)
+        while (holder := self._holder.setdefault(None, turn)) is not turn:
+            if not holder.ended.wait(_INTERRUPTED_SECONDS) and holder.caller == turn.caller:
+                turn.interrupts = True
+                break
+        return turn
+
+    def _end(self, turn: Turn) -> None:
+        if self._holder.get(None) is turn:
+            del self._holder[None]
+        turn.ended.set()
+
+
+def _refuse_within_lock() -> None:
+    frame = inspect.currentframe()
+    while frame:
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _HOLDERS_OF_LOCKS:
+            raise UsageError(
+                what="A signal handler can't save at this instant: it has interrupted the holder of a lock "
+                "that the save needs. Let the handler set a flag, and save in the training loop."
+            )
+        frame = frame.f_back

@@ -1,0 +1,177 @@
+"""Freeing the data of deleted entries at once, where a prune would wait for a day.
+
+A training that keeps two checkpoints can't have room for a day's worth. So it deletes the packs of the
+entries that it has expired, if it can prove that nobody needs them (docs/internals/repository.md):
+
+    search   read every manifest in the store, committed or not; keep each pack that has a chunk of theirs
+    mark     name the other packs in a trash entry without a grace period
+    search   read the manifests that have appeared since
+    delete   the packs that are still unneeded, what described them, and last the trash entry
+
+A writer stores its manifest, then reads the trash, and then commits. So either the second search finds its
+manifest, or the writer finds the mark and does not rely on the pack. Whatever is not freed here, also after a
+kill at any instant, is left to a prune.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import read_locations
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, TooManyManifestsError
+from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.read.reader import load_manifest
+
+OTHER_MANIFESTS = 4096
+"""How many manifests are searched beyond twice the caller's own. The cost must not grow with other jobs."""
+OTHER_MANIFEST_BYTES = 128 << 20
+"""The same limit for their size."""
+_SEARCH_SECONDS = 1.0
+
+_Heads = NDArray[np.uint64]
+"""The first words of chunk ids. Two chunks with the same word only make a pack stay."""
+
+
+def free_at_once(
+    repository: Repository, expired: Sequence[NodeManifest], indexes: Iterable[str], own_entries: int
+) -> int:
+    """Delete these manifests, and those of their packs of which no other manifest has a chunk. Return the
+    number of deleted packs.
+
+    :param expired: manifests whose commits are deleted, and that no other commit names.
+    :param indexes: the index objects that were written with them.
+    :param own_entries: how many entries of that size the caller keeps, which extends the search's limit.
+    :raises TooManyManifestsError: the search would pass its limit.
+    :raises IntegrityError: another manifest can't be read, so any pack may be needed.
+    """
+    backend = repository.backend
+    search = _ManifestSearch(repository, expired, own_entries)
+    others = search.list_new()
+    packs = _chunks_by_pack(repository, expired)
+    packs = search.unneeded(packs, others)
+    manifests = [node.digest for node in expired]
+    entries = trash.mark_for_immediate_deletion(backend, repository.cipher, sorted(packs), manifests)
+    unneeded = _delete_packs(repository, search, packs)
+    _delete(repository, map(layout.manifest_name, manifests))
+    _delete(repository, (name for node in expired for name in node.ref.shortcuts))
+    _delete_indexes(repository, indexes, unneeded)
+    # A mark is never taken back. A prune copies what a late writer needs out of a marked pack.
+    if len(unneeded) == len(packs):
+        _delete(repository, entries)
+    return len(unneeded)
+
+
+def _chunks_by_pack(repository: Repository, nodes: Sequence[NodeManifest]) -> dict[str, _Heads]:
+    """Return the packs that these trees stored or reused, by digest."""
+
+    def read(digest: str) -> dict[str, _Heads]:
+        try:
+            packs = read_locations(repository, digest)
+        except IntegrityError:  # a prune finds those packs in the index
+            return {}
+        return {pack.digest: pack.entries["id"][:, 0].copy() for pack in packs}
+
+    found: dict[str, _Heads] = {}
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        for packs in pool.map(read, {node.locations for node in nodes if node.locations}):
+            found.update(packs)
+    return found
+
+
+class _ManifestSearch:
+    """Reads each manifest of the store once, except the expired ones."""
+
+    def __init__(self, repository: Repository, expired: Sequence[NodeManifest], own_entries: int) -> None:
+        self._repository = repository
+        self._seen = {node.digest for node in expired}
+        allowance = 2 * (own_entries + 1)
+        self._count_left = OTHER_MANIFESTS + allowance * len(expired)
+        self._bytes_left = OTHER_MANIFEST_BYTES + allowance * sum(node.size for node in expired)
+
+    def list_new(self) -> list[ManifestRef]:
+        """List the manifests that no earlier call has returned."""
+        new = []
+        for found in self._repository.backend.list(layout.MANIFESTS):
+            digest = layout.digest_of(found.name)
+            if digest is None or digest in self._seen:
+                continue
+            self._count_left -= 1
+            self._bytes_left -= found.size
+            if self._count_left < 0 or self._bytes_left < 0:
+                raise TooManyManifestsError(count=OTHER_MANIFESTS, mib=OTHER_MANIFEST_BYTES >> 20)
+            self._seen.add(digest)
+            new.append(ManifestRef(digest, found.size))
+        return new
+
+    def unneeded(self, packs: dict[str, _Heads], manifests: Sequence[ManifestRef]) -> dict[str, _Heads]:
+        """Return those of `packs` that have no chunk of these manifests.
+
+        It does not matter where a manifest's writer put the chunk. A prune keeps any one copy, and takes of
+        older releases reuse whatever the index has.
+        """
+        if not packs or not manifests:
+            return packs
+        heads = np.unique(np.concatenate(list(packs.values())))
+        needed = np.zeros(len(heads), np.bool_)
+
+        def search(ref: ManifestRef) -> None:
+            with suppress(ObjectMissingError):  # deleted since the listing
+                wanted = load_manifest(self._repository, ref).chunks[:, 0]
+                places = heads.searchsorted(wanted).clip(max=len(heads) - 1)
+                needed[places[heads[places] == wanted]] = True
+
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            list(pool.map(search, manifests))
+        return {digest: own for digest, own in packs.items() if not needed[heads.searchsorted(own)].any()}
+
+
+def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[str, _Heads]) -> set[str]:
+    """Delete those of the marked packs that no new manifest needs, and return their digests.
+
+    Writers of older releases don't read the marks before they commit, so the search is repeated meanwhile.
+    """
+    left = dict(marked)
+    deleted: set[str] = set()
+    searched_at = -math.inf
+    while left:
+        # By the wall clock, which has also counted the time between a take and its restore.
+        if not 0 <= time.time() - searched_at < _SEARCH_SECONDS:
+            while new := search.list_new():
+                left = search.unneeded(left, new)
+            searched_at = time.time()
+        batch = list(islice(left, 4 * REQUEST_THREADS))
+        _delete(repository, map(layout.pack_name, batch))
+        deleted.update(batch)
+        for digest in batch:
+            del left[digest]
+    return deleted
+
+
+def _delete_indexes(repository: Repository, indexes: Iterable[str], gone: set[str]) -> None:
+    """Delete the index objects that have only deleted packs. A prune rewrites the others."""
+
+    def delete_if_empty(digest: str) -> None:
+        with suppress(IntegrityError):  # a prune has merged it
+            if all(pack.digest in gone for pack in repository.read_index(digest)):
+                repository.backend.delete(layout.index_name(digest))
+
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        list(pool.map(delete_if_empty, indexes))
+
+
+def _delete(repository: Repository, names: Iterable[str]) -> None:
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        list(pool.map(repository.backend.delete, names))

@@ -1,0 +1,100 @@
+"""The names under which an inference engine looks for tensors. Pure.
+
+transformers keeps all experts of a layer in one tensor, but saves one for each expert, and engines read that
+form. Those are consecutive parts of the same bytes. So a replica's file has the published tensors unchanged,
+and only its header describes them in the engine's way.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from cw_snapshot.storage.documents import JsonFields, parse_object
+from cw_snapshot.tensors.layout import Piece, Shape, parse_shape
+
+FILE = ".engine-names.json"
+"""Stored among a keyframe's small files. No release writes a file with a leading dot into a folder."""
+ADAPTER_CONFIG = "adapter_config.json"
+MODEL_CONFIG = "config.json"
+_SCHEMA = "cw-snapshot/engine-names/1"
+_ADAPTER_PART = re.compile(r"\.(base_layer|lora_(embedding_)?[AB])(\.|$)")
+_ADAPTER_NAME = re.compile(r"(\.lora_(?:embedding_)?[AB])\.(?!weight$|bias$)[^.]+")
+
+Part = tuple[str, Shape]
+"""A tensor as an engine knows it: its name and shape."""
+
+
+@dataclass(frozen=True)
+class EngineNames:
+    """How a model's tensors in memory differ from those that an engine reads."""
+
+    parts: Mapping[Part, Sequence[Part]] = field(default_factory=dict)
+    """For each tensor in memory that differs, its parts in the order of their bytes."""
+    unconverted: Sequence[str] = ()
+    """The tensors whose other form has its bytes in another order. They keep their names."""
+
+    def encode(self) -> bytes:
+        tensors = [
+            {**_encode_part(tensor), "parts": list(map(_encode_part, parts))}
+            for tensor, parts in self.parts.items()
+        ]
+        return json.dumps(
+            {"schema": _SCHEMA, "tensors": tensors, "unconverted": list(self.unconverted)}
+        ).encode()
+
+    @classmethod
+    def among(cls, files: Mapping[str, bytes]) -> EngineNames:
+        """Return what a keyframe's files say. Raises ValueError for anything that `encode` does not write."""
+        if FILE not in files:
+            return cls()
+        fields = JsonFields(parse_object(files[FILE]))
+        if fields.text("schema") != _SCHEMA:
+            raise ValueError("its names for engines have a newer format")
+        parts = {}
+        for row in map(JsonFields, fields.sequence("tensors")):
+            name, shape = _parse_part(row)
+            found = [_parse_part(JsonFields(part)) for part in row.sequence("parts")]
+            if sum(math.prod(part_shape) for _, part_shape in found) != math.prod(shape):
+                raise ValueError(f"the parts of {name[:200]!r} do not make it up")
+            parts[name, shape] = found
+        return cls(parts, [str(name) for name in fields.sequence("unconverted")])
+
+    def parts_of(self, tensor: Piece) -> Sequence[Part]:
+        return self.parts.get((tensor.name, tensor.shape), [(tensor.name, tensor.shape)])
+
+
+def is_adapter(files: Iterable[str]) -> bool:
+    """Return whether these small files describe an adapter of PEFT, and not a whole model."""
+    names = set(files)
+    return ADAPTER_CONFIG in names and MODEL_CONFIG not in names
+
+
+def adapter_names(tensors: Sequence[Piece]) -> EngineNames:
+    """Return the names that PEFT saves for a LoRA adapter: in memory they include the adapter's own name."""
+    return EngineNames(
+        {(one.name, one.shape): [(_ADAPTER_NAME.sub(r"\1", one.name), one.shape)] for one in tensors}
+    )
+
+
+def unmerged_adapter_name(names: Iterable[str], files: Iterable[str]) -> str | None:
+    """Return a name that shows a model with an adapter in it, which no engine reads, or else None."""
+    only_adapter = MODEL_CONFIG not in set(files)
+    for name in names:
+        found = _ADAPTER_PART.search(name)
+        # PEFT also saves a whole embedding layer with an adapter.
+        is_embedding = "embed" in name or "lm_head" in name
+        if found and (not only_adapter or (found[1] == "base_layer" and not is_embedding)):
+            return name
+    return None
+
+
+def _encode_part(part: Part) -> dict[str, object]:
+    return {"name": part[0], "shape": list(part[1])}
+
+
+def _parse_part(fields: JsonFields) -> Part:
+    return fields.text("name"), parse_shape(fields, "shape")

@@ -1,0 +1,81 @@
+"""Takes, saves, a publisher, prunes and readers share a repository, and are killed and stopped at random.
+
+Whatever is listed can be read and has the right bytes, and no prune is refused. A seed fixes each process's
+choices, but not the scheduler's.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import subprocess
+from collections import Counter
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+from cw_snapshot.storage.maintenance.verify_repository import verify_repository
+from tests.release.installation import TODAY, Installation
+
+STRESS = Path(__file__).with_name("stress")
+ROLES = "take save save publish prune prune pin_or_remove read"
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.syspath_prepend(STRESS)
+    check = importlib.import_module("roles").check
+
+    def run_and_check(seed: int, seconds: int, *casts: tuple[Path, str, str]) -> Counter[str]:
+        """:param casts: each is a Python, a module of roles, and the roles that it plays."""
+        backend = DirectoryBackend(tmp_path / "repository", create=True)
+        repository = Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed))
+        with ExitStack() as running:
+            drivers = []
+            for number, (python, module, roles) in enumerate(casts):
+                words = [python, STRESS / "actors.py", module, tmp_path, f"{seed}.{number}", str(seconds)]
+                drivers.append(
+                    running.enter_context(subprocess.Popen([*words, *roles.split()], cwd=tmp_path))
+                )
+        assert [driver.returncode for driver in drivers] == [0] * len(casts)
+        counts, details = Counter[str](), []
+        for event in map(json.loads, (tmp_path / "events").read_text().splitlines()):
+            if event.keys() & {"faults", "prune: prune-refused"}:
+                details += event["details"]
+            counts.update({name: count for name, count in event.items() if name != "details"})
+        print(dict(counts))
+        assert not details, details[0]
+        for _ in range(2):
+            for ref in repository.list_snapshots():
+                check(repository, ref)
+            assert verify_repository(repository, threads=1, share=1).problems == ()
+            prune(repository, PruneOptions(grace=timedelta(), alone=True))
+        return counts
+
+    return run_and_check
+
+
+def test_nothing_that_is_listed_is_lost(run) -> None:
+    counts = run(0, 15, (TODAY, "roles", ROLES))
+    assert counts["save"] and counts["publish"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_nor_beside_older_releases(run, lasting: Path, second: Path, newest: Path, seed: int) -> None:
+    without_locations = Installation(lasting / "second", second).python
+    with_checkpoints = Installation(lasting / "newest", newest).python
+    counts = run(
+        seed,
+        90,
+        (TODAY, "roles", ROLES),
+        (with_checkpoints, "roles", "take save prune"),
+        (without_locations, "roles_of_97428dd", "take prune"),
+    )
+    assert min(counts[what] for what in ("take", "save", "publish", "prune", "kills", "deleted packs")) > 5
