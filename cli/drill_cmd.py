@@ -95,6 +95,10 @@ def drill_command(
             click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
         if replay := done.same_step:
             click.echo(f"  after a death it skipped {replay['skipped_steps']} steps, and went on as before")
+            if compared := replay["compared_tensors"]:
+                click.echo(f"  {compared} tensors equal those of an undisturbed copy")
+            else:
+                click.echo("  it was not compared with an undisturbed copy")
         for line in done.changed_files:
             click.echo(f"  used as it is now: {line}")
         for place in done.read_only:

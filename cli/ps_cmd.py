@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,6 +18,9 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.hook_states import Readiness
 
 _LONGEST_COMMAND = 200
 
@@ -102,13 +105,21 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 
 def _same_step_states(
     context: CommandContext, jobs: list[ClusterJob], states: dict[str, str]
-) -> dict[str, str]:
-    """Return "ready", or why not, for each running job that was started with --same-step."""
+) -> dict[str, Readiness]:
+    """Return what a death would do now, for each running job that was started with --same-step."""
     if not (asked := [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]):
         return {}
     from cw_snapshot.coordinator.cluster.hook_states import readiness
 
     return {job.id: readiness(job, context.cluster()) for job in asked}
+
+
+def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
+    return {
+        "same_step": state.verdict if state else None,
+        "skippable_steps": state.skippable_steps if state else None,
+        "steps_since_take": state.steps_since_take if state else None,
+    }
 
 
 def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> None:
@@ -170,14 +181,22 @@ def ps_command(context: CommandContext, everything: bool) -> None:
             if states[one.id] not in ("ended", "lost"):
                 _warn(one.id, one.start_findings, found_on_nodes.get(one.id, []))
         for job, state in same_step.items():
-            note(printable(f"same-step recovery of job {job}: {state}"))
+            note(printable(f"same-step recovery of job {job}: {state.verdict}"))
+            if state.steps_since_take is not None:
+                steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
+                note(f"  it could skip {steps} since the last take")
+            elif state.skippable_steps is not None:
+                note("  once the job has a snapshot")
+            elif state.verdict == "ready":
+                note("  as far as its hook or agents, which are of an older release, can tell")
 
     context.answer(
         "ps",
         {
             "jobs": [to_json(v) | _findings_field(found_here.get(v.record.id, [])) for v in views],
             "cluster_jobs": [
-                {**asdict(job), "state": states[job.id], "same_step": same_step.get(job.id)}
+                {**asdict(job), "state": states[job.id]}
+                | _same_step_fields(same_step.get(job.id))
                 | _findings_field(found_on_nodes.get(job.id, []))
                 for job in cluster_jobs
             ],

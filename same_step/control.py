@@ -6,6 +6,7 @@ the agent's folders.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import socket
@@ -16,7 +17,7 @@ from contextlib import ExitStack, suppress
 from typing import IO, TYPE_CHECKING, Any
 
 from .plan import UNWATCHED_STEPS
-from .waiting import await_if_peer_lost, is_lost_peer
+from .waiting import await_if_peer_lost, is_lost_peer, say
 
 if TYPE_CHECKING:
     from .hook import RankHook
@@ -26,16 +27,25 @@ _UCRED = struct.Struct("iII")
 
 
 def start() -> None:
-    """Patch torch and listen. If the hook does not fit this torch, the job runs without it, and says why."""
+    """Patch torch and listen. If either fails, the job runs without the hook, and says why."""
+    try:
+        _start()
+    except Exception as error:
+        say(f"same-step recovery is off, so a death will be a rollback: the hook can't listen: {error!r}")
+
+
+def _start() -> None:
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener.bind(f"\0cwsnap-step-{int.from_bytes(os.urandom(7), 'little')}")
+    listener.listen()
     try:
         from .patches import install
 
         control = RankControl(install())
     except Exception as error:
-        control = RankControl(None, f"the hook does not work with this torch: {error!r}")
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    listener.bind(f"\0cwsnap-step-{int.from_bytes(os.urandom(7), 'little')}")
-    listener.listen()
+        fault = f"the hook does not work with this torch: {error!r}"
+        say(f"same-step recovery is off, so a death will be a rollback: {fault}")
+        control = RankControl(None, fault)
     os.register_at_fork(after_in_child=listener.close)
     threading.Thread(target=control.serve, args=[listener], name="cw-same-step", daemon=True).start()
     report = sys.excepthook
@@ -96,10 +106,32 @@ class RankControl:
             "rank": hook.gate.own.rank,
             "step": step,
             "obstacle": hook.ban or (f"every step: {stops[-1][1]}" if in_a_row else ""),
+            "doubt": hook.doubt,
             "replay": self.phase,
             "taken_at": self._taken_at,
             "last_stop": min(step, stops[-1][0]) if stops else 0,
+            "why_last_stop": stops[-1][1] if stops else "",
+            "journal_from": hook.gate.own.first_step,
+            "mirrors": hook.gate.mirrored.rank,
         }
+
+    def on_size(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+        """Say how many bytes `on_tensors` would write at least."""
+        return {"bytes": self.hook.state.tensor_bytes() if self.hook else 0}
+
+    def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> dict[str, Any]:
+        """Give a digest of a step's fingerprints, and with `whole` each one with its tensor's name."""
+        assert self.hook and self.hook.gate
+        prints = list(self.hook.gate.own.records[step].fingerprints)
+        digest = hashlib.blake2b(repr(prints).encode(), digest_size=16).hexdigest()
+        return {"group": digest, **({"prints": prints, "names": self.hook.state.names()} if whole else {})}
+
+    def on_compare(self, files: list[IO[bytes]], number: int, hold: bool) -> dict[str, Any]:
+        from .comparison import RankComparison
+
+        assert self.hook is not None
+        self.hook.comparison = RankComparison(number, *files, hold=hold)
+        return {}
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
         """Drop the records from before the last take. This one may still fail."""

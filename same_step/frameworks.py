@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import sys
+from contextlib import AbstractContextManager
 from typing import Any, Callable
 
 import torch
@@ -64,7 +65,7 @@ def _hooks(module: Any) -> Any:
     return vars(module).get("_comm_hooks", ())
 
 
-def adapt(module: Any, note_call: Callable[[Any, str, Any, Any], None]) -> None:
+def adapt(module: Any, repeated: Callable[[Any, str, Any, Any], AbstractContextManager[None]]) -> None:
     """Report a LightningModule's calls of `log`, which change the Trainer's state from inside a region."""
     base: Any = _classes(module).get("LightningModule")
     if base is None or hasattr(base.log, "cw_adapted"):
@@ -73,8 +74,9 @@ def adapt(module: Any, note_call: Callable[[Any, str, Any, Any], None]) -> None:
 
     @functools.wraps(plain)
     def log(self: Any, *args: Any, **kwargs: Any) -> Any:
-        note_call(self, "log", *tree_map_only(torch.Tensor, lambda one: one.detach().clone(), (args, kwargs)))
-        return plain(self, *args, **kwargs)
+        copies = tree_map_only(torch.Tensor, lambda one: one.detach().clone(), (args, kwargs))
+        with repeated(self, "log", *copies):
+            return plain(self, *args, **kwargs)
 
     vars(log)["cw_adapted"] = True
     base.log = log

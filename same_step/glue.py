@@ -11,8 +11,42 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
+from .state.kept import KeptTensors, note_write
 from .state.training_state import TrainingState
 from .step_log import StepLog
+from .waiting import await_if_peer_lost
+
+
+class _Call:
+    """One call of an operator. It remembers its outcome, so that an error of the hook's never repeats it."""
+
+    def __init__(self, operator: Any, args: Any, keywords: Any) -> None:
+        self.operator, self.args, self.keywords = operator, args, keywords
+        self.error: Exception | None = None
+        self._results: list[Any] = []
+
+    def __call__(self) -> Any:
+        try:
+            self._results.append(self.operator(*self.args, **self.keywords))
+        except Exception as error:
+            self.error = error
+            raise
+        return self._results[-1]
+
+    def outcome(self) -> Any:
+        """Return or raise what the operator has, and call it if that has not happened yet."""
+        if self.error is None:
+            return self._results[-1] if self._results else self()
+        try:
+            raise self.error
+        finally:
+            self.error = None  # its traceback leads back here, and would keep the tensors alive
+
+    def written(self) -> list[Any]:
+        args, places = self.args, _traits(self.operator)[2]
+        return marks.tensors_in(
+            [args[at] if at < len(args) else self.keywords.get(name) for at, name in places]
+        )
 
 
 class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
@@ -20,38 +54,60 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     supports_higher_order_operators = True
 
-    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep) -> None:
+    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
         super().__init__()
-        self._log, self._state, self._late = log, state, late
+        self._log, self._state, self._late, self._kept = log, state, late, kept
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        log, kwargs = self._log, kwargs or {}
         if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
             return NotImplemented  # a DTensor, or a collective's result, comes back as plain tensors
-        inputs = marks.tensors_in((args, kwargs))
+        call = _Call(operator, args, kwargs or {})
+        if self._log.ban:
+            return operator(*args, **call.keywords)
+        with self._log.guard:
+            try:
+                result = self._follow(call)
+            except Exception as error:
+                if error is not call.error:
+                    raise
+            else:
+                self._note_kept(call, result)
+                return result
+        # The operator has failed, which the script must learn; or the hook has, and is off now.
+        if call.error is not None:
+            await_if_peer_lost(call.error)
+        return call.outcome()
+
+    def _note_kept(self, call: _Call, result: Any) -> None:
+        for tensor in call.written():
+            note_write(tensor)
+        self._kept.add(marks.tensors_in(result))
+
+    def _follow(self, call: _Call) -> Any:
+        log, operator = self._log, call.operator
+        inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)
         worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
-        if worst == marks.CLEAN or log.ban:
-            return operator(*args, **kwargs)
+        if worst == marks.CLEAN:
+            return call()
         name, kind, _ = _traits(operator)
         if kind == "view":
-            view = operator(*args, **kwargs)
+            view = call()
             for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
                 self._late.note(inputs, name)
                 results.taint(copy, log.step)
                 marks.storage_of(copy).cw_of_weights = _of_weights(inputs)
                 marks.mark(copy, marks.HOLLOW if log.skipping else worst)
             return view
-        written = _written(operator, args, kwargs)
+        written = call.written()
         if kind == "opaque" or not all(map(marks.is_plain, inputs)):
             self.note_read(worst, name)
             if "state" in map(marks.role_of, written):
                 log.unusable = log.stop
-            result = operator(*args, **kwargs)
+            result = call()
             for tensor in marks.tensors_in(result):
                 results.taint(tensor, log.step)
             return result
-        call = functools.partial(operator, *args, **kwargs)
         if not (state := [one for one in written if self._is_state(one, inputs, name)]):
             return self._journaled(name, call, inputs, written)
         devices.wait_for_streams(state)
@@ -101,7 +157,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
             if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
                 log.refuse(f"{name} reads a tensor that was not computed")
-            call.func(*args, **call.keywords)
+            call.operator(*args, **call.keywords)
         result = written[0] if returns else None
         ahead = [one for key, one in keys.items() if state.writes[key] < state.ahead[key]]
         log.notes.append((name, self._describe(result, written)))
@@ -124,7 +180,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 log.refuse(f"{name} reads a tensor that was not computed")
             log.notes.append((name, note))
             with log.guard:
-                result = _rebuild(note, written, log.step)
+                result = _rebuild(note, written, log.step, len(log.notes) - 1)
         elif hollow:
             result = self._without_values(name, call, written, of_weights)
         else:
@@ -165,7 +221,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             return [], None
         places = {id(one): at for at, one in enumerate(made)}
         slots = [_Slot(places[id(one)]) if torch.is_tensor(one) else one for one in leaves]
-        entries = [results.describe(one, self._log.step) for one in made]
+        log = self._log
+        entries = [results.describe(one, log.step, (len(log.notes), at)) for at, one in enumerate(made)]
         return entries, slots[0] if form is None else tree_unflatten(slots, form)
 
 
@@ -182,11 +239,6 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
         return str(operator), "opaque", [(0, "")]
     opaque = "c10d" in operator.namespace or torch.Tag.nondeterministic_seeded in operator.tags
     return str(operator), "opaque" if opaque else "", writes
-
-
-def _written(operator: Any, args: Any, kwargs: Any) -> list[Any]:
-    places = _traits(operator)[2]
-    return marks.tensors_in([args[at] if at < len(args) else kwargs.get(name) for at, name in places])
 
 
 def _of_weights(tensors: list[Any]) -> bool:
@@ -212,13 +264,16 @@ class _Slot:
         self.position = position
 
 
-def _rebuild(note: Any, written: list[Any], step: int) -> Any:
+def _rebuild(note: Any, written: list[Any], step: int, number: int) -> Any:
+    """:param number: the note's position in its step."""
     entries, (slots, form) = note[0], tree_flatten(note[1])
     made = list({id(one): one for one in written}.values())
-    for tensor, entry in zip(made, entries):
+    for at, (tensor, entry) in enumerate(zip(made, entries)):
         if entry.data is not None:
             marks.overwrite(tensor, entry.data)
         else:
             vars(marks.storage_of(marks.mark(tensor, marks.HOLLOW))).setdefault("cw_step", step)
-    made += [results.rebuild(entry, step, with_graph=False) for entry in entries[len(made) :]]
+            results.note_place(tensor, step, (number, at))
+    new = range(len(made), len(entries))
+    made += [results.rebuild(entries[at], step, (number, at), with_graph=False) for at in new]
     return tree_unflatten([made[one.position] if isinstance(one, _Slot) else one for one in slots], form)

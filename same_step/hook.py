@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Callable
@@ -11,16 +11,20 @@ from typing import Any, Callable
 import torch
 
 from . import frameworks
+from .comparison import RankComparison
+from .gate.step_gate import StepGate
 from .glue import JournalingMode
-from .journal import StepGate, StepRecord
+from .journal import StepRecord
 from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
 from .replay import RankReplay
 from .state import devices, marks, results
+from .state.kept import KeptTensors
 from .state.training_state import TrainingState
 from .state.watch import Found, StateWatch, find_state, users_globals
 from .step_log import StepLog
+from .waiting import say
 
 STEP = "the optimizer's step"
 _SEARCH_EVERY = 256
@@ -35,12 +39,13 @@ class RankHook:
 
     def __init__(self) -> None:
         self.log, self.state = StepLog(), TrainingState()
-        late = ReadsAfterStep(self.log)
-        self.glue = JournalingMode(self.log, self.state, late)
-        self.regions = RegionRunner(self.log, self.state, late)
+        self.late, self.kept = ReadsAfterStep(self.log), KeptTensors()
+        self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
+        self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
         self.replay: RankReplay | None = None
         """None again once the replay has ended well."""
+        self.comparison: RankComparison | None = None
         self.update = self.state.lock
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
@@ -49,11 +54,21 @@ class RankHook:
         self._found: Found = {}
         self._next_search = UNWATCHED_STEPS - 1
         self._late: Counter[str] = Counter()
+        self._last_optimizers: deque[int] = deque(maxlen=_MOST_LATE)
+        """The positions of those that have made the last steps."""
+        self._is_off = False
 
     @property
     def ban(self) -> str:
-        """Why no step can be skipped. From then on the hook only passes the gate, which other ranks need."""
+        """Why no step can be skipped. From then on the hook is off on all ranks."""
         return self.log.ban
+
+    @property
+    def doubt(self) -> str:
+        """Why some deaths would be rollbacks although steps can be skipped, or ""."""
+        if len(set(self._last_optimizers.copy())) > 1:
+            return "several optimizers step in turn, and a death between their steps is a rollback"
+        return self.late.doubt
 
     def meet(self, model: Any) -> None:
         """Count a model's weights and buffers among the rank's state."""
@@ -65,7 +80,7 @@ class RankHook:
         with log.guard:
             state.add_model(model)
             for module in model.modules():
-                frameworks.adapt(module, lambda *call: self.regions.repeated_calls.append(call))
+                frameworks.adapt(module, self.regions.repeated)
             if self.gate:
                 state.taint()
             if known := self.regions.watch.found:
@@ -98,9 +113,9 @@ class RankHook:
             state.begin_step()
 
         if not log.skipping:
-            self.gate = self.gate or StepGate()
             self.pending_update = finish
-            voted = self.gate.pass_through(log.step, record, self.replay.number if self.replay else 0)
+            voted = self._pass_gate(record, optimizer)
+        held = None
         with self.update:
             self.pending_update, stop = None, ""
             if log.skipping or log.ban:
@@ -111,13 +126,43 @@ class RankHook:
                     yield
                 with log.guard:
                     stop = self._after_update()
-            state.begin_step()
-            if self.replay and (voted or log.skipping):
+            with log.guard:
+                state.begin_step()
+            if self.replay and log.ban and not log.first_run:
+                self.replay.give_up(self)
+            elif self.replay and (voted or log.skipping):
                 self.replay.advance(self)
+            elif self.comparison and voted:
+                held = self.comparison
+                self.report_comparison()
             log.next_step()
+            self.kept.step = log.step
             log.stop = "" if log.skipping else stop
-        if log.ban and state.modules:
-            self._let_go()
+        if log.ban and not self._is_off:
+            self._turn_off()
+        if held:
+            held.stand_still()
+
+    def report_comparison(self) -> None:
+        comparison, self.comparison = self.comparison, None
+        if comparison:
+            with self.log.guard:
+                comparison.report(self)
+
+    def _pass_gate(self, record: StepRecord, optimizer: Any) -> int:
+        """Return the number of the plan or the comparison that all ranks have, or 0."""
+        log, voted = self.log, 0
+        with log.guard:
+            self.gate = gate = self.gate or StepGate()
+            if log.ban:
+                gate.turn_off(f"on rank {gate.own.rank}, {log.ban}")
+            position = next((at for at, one in enumerate(self.state.optimizers) if one is optimizer), -1)
+            self._last_optimizers.append(position)
+            request = self.replay or (self.comparison if self.comparison and self.comparison.hold else None)
+            voted = gate.pass_through(log.step, record, request.number if request else 0, position)
+            if gate.off and not log.ban:
+                log.forbid(gate.off, at_line=False)
+        return voted
 
     def _record(self, optimizer: Any) -> StepRecord:
         log, state = self.log, self.state
@@ -138,9 +183,18 @@ class RankHook:
                 steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
                 if kept := max((step for step in steps if step < log.step - 1), default=0):
                     stops.append((kept, "the script keeps a large result of it"))
-                devices.wait_for_streams(state.parameters)
+                # A stop, so that a replay computes this step and makes the same choice.
+                if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
+                    stops.insert(0, (log.step, "results are journaled whole from here on"))
+                # In the first step only the optimizer knows the parameters.
+                devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
+                if self.kept.search_due or (log.step >= self._next_search and not self._found):
+                    self.kept.search(state.own_tensors())
+                if (unexplained := self.kept.unexplained()) and not log.stop:
+                    stops.insert(0, (log.step, unexplained))
                 prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS)
-                return StepRecord(stops, prints, pickle.dumps(log.notes), state.buffer_values())
+                notes = pickle.dumps(log.notes)
+                return StepRecord(stops, prints, notes, state.buffer_values(), self.late.values_for_record())
         return StepRecord([(log.step, log.ban)], [], b"", [])
 
     @contextmanager
@@ -152,6 +206,8 @@ class RankHook:
             before = self.regions.watch.read(users_code=users_code)
             generators, log.stop = results.random_states() if users_code else None, ""
             buffers = self.state.buffer_versions() if users_code else None
+            if users_code:
+                self.kept.begin_region(optimizer=True)
         try:
             yield
         except BaseException as error:
@@ -173,6 +229,7 @@ class RankHook:
         stop = "the optimizer has new state" if state.retaint() else ""
         if stop or log.step >= self._next_search:
             log.ban = log.ban or frameworks.why_unsupported(state)
+        log.ban = log.ban or self.kept.ban()
         if log.step < self._next_search:
             return stop
         roots = [(type(one).__name__, one) for one in (*state.modules, *state.optimizers)]
@@ -191,6 +248,12 @@ class RankHook:
             self._next_search = log.step + _SEARCH_EVERY - 1
         return stop if log.step > UNWATCHED_STEPS else ""
 
-    def _let_go(self) -> None:
+    def _turn_off(self) -> None:
+        """Say so in the log, let the other ranks go on alone, and keep nothing of the script's alive."""
+        self._is_off = True
+        say(f"same-step recovery is off, so a death will be a rollback: {self.ban}")
+        if self.gate:
+            self.gate.turn_off(f"on rank {self.gate.own.rank}, {self.ban}")
+        self.kept.let_go()
         self.state.let_go()
         self.regions.watch, self._found, self.compiled = StateWatch(), {}, {}

@@ -127,6 +127,11 @@ class _Patches:
             compiled = plain(*args, **kwargs)
             if _is_traced():
                 return compiled
+            if self.hook.regions.may_trace:  # the first call
+                # These run inside regions, where dynamo would compile them after a break of the graph.
+                kept = self.hook.kept
+                for name in ("note_alias", "note_new_data", "begin_region", "end_region"):
+                    setattr(kept, name, torch.compiler.disable(getattr(kept, name)))
             self.hook.regions.may_trace = False
             # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
             for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
@@ -205,6 +210,48 @@ class _Patches:
 
         return patched
 
+    def as_data(self, plain: Any) -> property:
+        """`Tensor.data` gives an alias whose writes leave the tensor's version as it is."""
+        kept, guard = self.hook.kept, self.hook.log.guard
+
+        def get(tensor: Any) -> Any:
+            alias = plain.__get__(tensor)
+            if not _is_traced() and self.running and self.journals:
+                with guard:
+                    kept.note_alias(tensor, alias)
+            return alias
+
+        def assign(tensor: Any, value: Any) -> None:
+            if not _is_traced() and self.journals:
+                with guard:
+                    kept.note_new_data(tensor)
+            plain.__set__(tensor, value)
+
+        self._wrappers.update((get.__code__, assign.__code__))
+        return property(get, assign, doc=plain.__doc__)
+
+    def as_swap(self, plain: Callable[..., Any]) -> Any:
+        @functools.wraps(plain)
+        def patched(*tensors: Any, **named: Any) -> Any:
+            self.hook.kept.forget((*tensors, *named.values()))
+            return plain(*tensors, **named)
+
+        return patched
+
+    def as_wait(self, plain: Callable[..., Any]) -> Any:
+        """A script may catch the error of a collective between regions, and exit."""
+
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return plain(*args, **kwargs)
+            except RuntimeError as error:
+                if self.journals and self.in_glue:
+                    await_if_peer_lost(error)
+                raise
+
+        self._wrappers.add(patched.__code__)
+        return patched
+
 
 def install() -> RankHook:
     """Patch torch, and return the rank's hook. Call this once, before the script makes an optimizer."""
@@ -220,5 +267,8 @@ def install() -> RankHook:
         setattr(torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
     for name in _READERS:
         setattr(torch.Tensor, name, patches.as_reader(name))
+    torch.Tensor.data = patches.as_data(torch._C.TensorBase.data)
+    torch.utils.swap_tensors = patches.as_swap(torch.utils.swap_tensors)
+    torch.distributed.Work.wait = patches.as_wait(torch.distributed.Work.wait)
     os.register_at_fork(after_in_child=patches.after_fork)
     return hook

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TypedDict
+from itertools import islice
+from typing import NamedTuple, TypedDict
 
 UNWATCHED_STEPS = 4
 """The first steps are never skipped: optimizers make their state in them, and the watch finds its objects."""
@@ -117,12 +118,64 @@ def nodes_of(places: Sequence[Sequence[int]]) -> list[int]:
     return [machine if several_machines else namespace for machine, namespace in places]
 
 
-def neighbours(nodes: Sequence[int], rank: int) -> tuple[int, int]:
-    """Return the rank that mirrors `rank`, and the one that `rank` mirrors, given the node of each rank.
+def neighbours_of_all(nodes: Sequence[int]) -> list[tuple[int, int]]:
+    """Return for each rank the rank that mirrors it, and the one that it mirrors, given each rank's node.
 
     Both are on other nodes, unless one node has more than half of the ranks.
     """
+    world = len(nodes)
     first = {node: at for at, node in reversed(list(enumerate(nodes)))}
-    order = sorted(range(len(nodes)), key=lambda one: first[nodes[one]])
-    distance, place = max(Counter(nodes).values()) % len(nodes) or 1, order.index(rank)
-    return order[(place + distance) % len(nodes)], order[place - distance]
+    order = sorted(range(world), key=lambda rank: first[nodes[rank]])
+    distance = max(Counter(nodes).values()) % world or 1
+    found = {
+        rank: (order[(place + distance) % world], order[place - distance]) for place, rank in enumerate(order)
+    }
+    return [found[rank] for rank in range(world)]
+
+
+class LiveRank(NamedTuple):
+    """What is asked of a running rank to plan for a death beforehand."""
+
+    rank: int
+    node: str
+    mirrors: int
+    """The rank whose journal it has a copy of."""
+    group: str
+    """A digest of its fingerprints, at a step that is the same for all ranks."""
+
+
+def unmirrored_rank(ranks: Sequence[LiveRank]) -> LiveRank | None:
+    """Return a rank whose journal would die with its node."""
+    holders = {one.mirrors: one.node for one in ranks}
+    return next((one for one in ranks if holders.get(one.rank, one.node) == one.node), None)
+
+
+def all_groups_span_nodes(ranks: Sequence[LiveRank]) -> bool:
+    """Return whether each rank has a whole replica on another node. Single tensors then need no look."""
+    return all(len(nodes) > 1 for nodes in _nodes_of_groups(ranks).values())
+
+
+def tensor_without_replica(
+    ranks: Sequence[LiveRank], prints: Mapping[str, Sequence[int]]
+) -> tuple[LiveRank, int] | None:
+    """Return a rank, and the position of a tensor for which `make_plan` would find no donor after the death
+    of that rank's node. None if there is no such tensor.
+
+    :param prints: the fingerprints of each group.
+    """
+    holders: dict[tuple[int, int], set[str]] = {}
+    for group, nodes in _nodes_of_groups(ranks).items():
+        for entry in enumerate(prints[group]):
+            holders.setdefault(entry, set()).update(islice(nodes, 2))
+    for one in {one.group: one for one in reversed(ranks)}.values():
+        for entry in enumerate(prints[one.group]):
+            if len(holders[entry]) == 1:
+                return one, entry[0]
+    return None
+
+
+def _nodes_of_groups(ranks: Sequence[LiveRank]) -> dict[str, set[str]]:
+    nodes: dict[str, set[str]] = {}
+    for one in ranks:
+        nodes.setdefault(one.group, set()).add(one.node)
+    return nodes

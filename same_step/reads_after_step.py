@@ -1,39 +1,87 @@
 """Notices a script that reads a large result after the optimizer's step, such as logits for an accuracy.
 
-That read belongs to the next step, whose notes die with the rank. So a replay must have the values.
+That read belongs to the next step, whose notes die with the rank. So a replay must have the values of its
+last skipped step's results. For the steps before, the journal has what the script made of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .state import marks
+from .state import marks, results
 from .step_log import StepLog
 
-WHOLE_BYTES = 1 << 20
+MOST_BYTES = 8 << 20
+"""Of the large results that one record has."""
+_WHOLE_BYTES = 1 << 20
+_STOPS_IN_A_ROW = 4
 
 
 class ReadsAfterStep:
-    """After the first such read, regions' results are journaled whole. If that fails, steps are stops."""
+    """After the first such read, records have the large results. If those don't suffice, steps are stops."""
 
     def __init__(self, log: StepLog) -> None:
         self._log = log
-        self.most_bytes = 0
-        """Up to this size, the results of a forward pass are journaled whole."""
         self._last = 0
+        self._stops_in_a_row = 0
+        self.whole_bytes = 0
+        """Up to this size, a region's results are journaled whole in every step, and so stay clean."""
+        self.doubt = ""
+        """Why a death in some later step would be a rollback."""
 
     def note(self, inputs: Sequence[Any], reader: str, written: Sequence[Any] = ()) -> None:
         log = self._log
         running = [marks.storage_of(one) for one in written]
-        for storage in map(marks.storage_of, inputs):
+        for storage in () if log.skipping else map(marks.storage_of, inputs):
             if (
                 getattr(storage, "cw_step", 0) == log.step - 1 > 0
                 and getattr(storage, "cw_role", "gradient") == "gradient"
                 and getattr(storage, "cw_cleared", 0) != log.step
+                and not hasattr(storage, "cw_recorded")
                 and all(one is not storage for one in running)
             ):
-                if not self.most_bytes or self._last == log.step - 1:
-                    log.cannot_skip(f"{reader} reads a large result or a gradient after the optimizer's step")
-                self.most_bytes, self._last = WHOLE_BYTES, log.step
+                why = f"{reader} reads a large result or a gradient after the optimizer's step"
+                if not self._last or self._last == log.step - 1:
+                    log.cannot_skip(why)
+                elif self._last != log.step:
+                    self.doubt = f"now and then {why}, and a death in such a step is a rollback"
+                self._last = log.step
                 return
+
+    def turns_to_whole_results(self, has_new_stop: bool) -> bool:
+        """Call this once a step, and learn whether `whole_bytes` changes now.
+
+        If the script also hands its results to NumPy or keeps them, only whole ones let it skip steps. Those
+        fill the journal sooner.
+        """
+        self._stops_in_a_row = self._stops_in_a_row + 1 if has_new_stop and self._last else 0
+        if self.whole_bytes or self._stops_in_a_row < _STOPS_IN_A_ROW:
+            return False
+        self.whole_bytes = _WHOLE_BYTES
+        return True
+
+    def values_for_record(self) -> dict[Any, tuple[Any, bytes]]:
+        """Return the form and the bytes of the step's large results that the script still has."""
+        values: dict[Any, tuple[Any, bytes]] = {}
+        room = MOST_BYTES if self._last else 0
+        living = results.living_results(self._log.step) if room else []
+        for storage, views in sorted(living, key=lambda found: found[0].nbytes()):
+            room -= sum(view.nbytes for view in views.values())
+            if room < 0:
+                break
+            storage.cw_recorded = True
+            values.update((key, (_form(view), bytes(marks.bytes_of(view)))) for key, view in views.items())
+        return values
+
+    def install(self, values: Mapping[Any, tuple[Any, bytes]]) -> None:
+        """Give the last skipped step's large results their values. What the record lacks stays hollow."""
+        for storage, views in results.living_results(self._log.step) if values else ():
+            if all(key in values and values[key][0] == _form(view) for key, view in views.items()):
+                for key, view in views.items():
+                    marks.overwrite(view, values[key][1])
+                storage.cw_level, storage.cw_recorded = marks.TAINTED, True
+
+
+def _form(tensor: Any) -> tuple[Any, ...]:
+    return tuple(tensor.shape), tensor.dtype

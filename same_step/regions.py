@@ -6,15 +6,19 @@ import functools
 import io
 import operator
 import types
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Callable, NamedTuple
 
 import torch
 
+from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
 from .state.census import first_difference, take_census
 from .state.changing_line import ChangingLineTracer
+from .state.kept import KeptTensors
 from .state.training_state import TrainingState
 from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
@@ -35,8 +39,9 @@ class _Interrupted(NamedTuple):
 class RegionRunner:
     """Runs regions and journals what they produce, or skips them and produces that from the journal."""
 
-    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep) -> None:
-        self._log, self._state, self._late = log, state, late
+    def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
+        self._log, self._state, self._late, self._kept = log, state, late, kept
+        self._kinds_of_calls: set[tuple[Any, ...]] = set()
         self.watch = StateWatch()
         self.hollow_gradients: dict[int, Any] = {}
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
@@ -65,9 +70,17 @@ class RegionRunner:
         kept = {path: one for path, one in census.items() if changed.isdisjoint(path.strip(")").split("."))}
         return [*notes, (running[0], _Interrupted(kept))]
 
+    @contextmanager
+    def repeated(self, module: Any, name: str, args: Any, kwargs: Any) -> Iterator[None]:
+        """Run a method of a module that a replay calls in place of the running region."""
+        self.repeated_calls.append((module, name, args, kwargs))
+        with self._kept.repeated_in_replay(self._log.guard):
+            yield
+
     def changes_since(self, kind: str, before: WatchReading) -> dict[tuple[int, str], Any]:
         """Return a region's assignments to modules. Any change that can't be journaled makes a stop."""
         assigned = {}
+        change = self._kept.end_region()
         if path := self.watch.changed_since(before):
             self._stop_for_change(kind, path, path)
         for (at, name), value in self.watch.assigned_since(before).items():
@@ -76,6 +89,10 @@ class RegionRunner:
                 assigned[at, name] = value
             elif not isinstance(module, _DDP):  # it lists its buffers anew
                 self._stop_for_change(kind, f"{type(module).__name__}.{name}", (at, name))
+        if change:  # last, since the watch knows a better name
+            self._log.cannot_skip(f"{kind} {change.what}")
+            if change.of_weights:
+                self._log.unusable = self._log.stop
         return assigned
 
     def _stop_for_change(self, kind: str, name: str, what: Any) -> None:
@@ -125,11 +142,15 @@ class RegionRunner:
                 search = ChangingLineTracer(self.watch.test_for(before, what))
                 call = functools.partial(self._traced, call, why, search)
             self.repeated_calls, self._running = [], (key, before)
+            self._note_kind_of_call(kind)
+            self._kept.begin_region(inputs, backward=kind == "backward")
         try:
             result = call()
         except results.SkippedGraphError as error:
             log.refuse(str(error))
         except BaseException as error:
+            with log.guard:
+                self._kept.end_region()
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
             raise
         self._running = None
@@ -148,6 +169,13 @@ class RegionRunner:
                     log.refuse(f"{kind} gives another result than in the first run")
                 log.notes.append((key, produced))
         return result
+
+    def _note_kind_of_call(self, kind: str) -> None:
+        """A first evaluation is where a library makes the tensors that it then keeps."""
+        call = kind, torch.is_grad_enabled(), torch.is_inference_mode_enabled()
+        if call not in self._kinds_of_calls:
+            self._kinds_of_calls.add(call)
+            self._kept.search_due |= self._log.step > UNWATCHED_STEPS
 
     def _weights(self) -> list[int]:
         return list(map(_VERSION, self._state.parameters))
@@ -174,14 +202,20 @@ class RegionRunner:
                     gradients.append(at)
                     storage = marks.storage_of(gradient)
                     storage.cw_level, storage.cw_role, storage.cw_step = marks.TAINTED, "gradient", log.step
-        whole = sum(one.nbytes for one in pickler.made) <= self._late.most_bytes
-        entries = [results.describe(one, log.step, whole=whole) for one in pickler.made]
+        whole = sum(one.nbytes for one in pickler.made) <= self._late.whole_bytes
+        entries = [
+            results.describe(one, log.step, (len(log.notes), at), whole=whole)
+            for at, one in enumerate(pickler.made)
+        ]
+        self._kept.add(pickler.made, is_result=True)
         advanced = results.changed_random_states(generators) if generators else {}
         return pickled.getvalue(), entries, advanced, gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[int]) -> Any:
         state, step = self._state, self._log.step
-        made = [results.rebuild(entry, step, with_graph=True) for entry in entries]
+        note = len(self._log.notes) - 1
+        made = [results.rebuild(entry, step, (note, at), with_graph=True) for at, entry in enumerate(entries)]
+        self._kept.add(made, is_result=True)
         result, assigned, calls = ResultUnpickler(pickled, state, made).load()
         for (at, name), value in assigned.items():
             vars(state.modules[at])[name] = value

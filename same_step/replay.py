@@ -73,6 +73,10 @@ class RankReplay:
         if self.phase == "waiting" and hook.log.step > self._target:
             self._end(hook, "computed")
 
+    def give_up(self, hook: RankHook) -> None:
+        """End a replay that has not begun, because the hook is off. The rank computes its steps."""
+        self._end(hook, "computed")
+
     def _skip(self, hook: RankHook) -> None:
         log = hook.log
         log.on_refusal = lambda why: self.enter("refused", why)
@@ -91,12 +95,17 @@ class RankReplay:
             groups = self._sources or [group for group, found in offsets.items() for _ in found]
             sources = [(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)]
             state.load(sources, log.first_run[log.step].buffers)
+            hook.late.install(log.first_run[log.step].large_results)
         except Exception as error:
             log.refuse(f"the rescued tensors can't be installed: {error}")
         hook.regions.hollow_gradients.clear()
         assert hook.gate is not None
         # So a second death before the next snapshot skips these steps again.
         hook.gate.mirror({step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)})
+        if hook.gate.off:
+            log.refuse(hook.gate.off)
+        hook.kept.renew_samples()
+        hook.report_comparison()
         log.skipping = False
         self.enter("proving")
 

@@ -9,6 +9,7 @@ from typing import IO, TYPE_CHECKING
 
 from .journal import StepRecord
 from .plan import RescueReport
+from .state import devices
 
 if TYPE_CHECKING:
     from .hook import RankHook
@@ -25,6 +26,8 @@ class RankRescue:
     def __init__(self, hook: RankHook) -> None:
         self._hook = hook
         self.stopped = False
+        self._unexplained = ""
+        """What has happened to a kept tensor in some step that no gate has noticed."""
         self._finished = 0
         """1 if we have finished the step that the rank was in."""
 
@@ -39,6 +42,9 @@ class RankRescue:
             unusable = hook.ban or log.unusable if self.stopped else "it hangs in the optimizer's step"
         if not unusable and hook.state.replaced():
             unusable = "the script has replaced the `.data` of a parameter"
+        if not unusable and not self._unexplained:
+            with devices.own_streams(hook.state.parameters, hook.state.written):
+                self._unexplained = hook.kept.unexplained(of_all=True)
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
         at_gate = hook.pending_update is not None
         report = RescueReport(
@@ -49,6 +55,8 @@ class RankRescue:
             own=gate.own.summary(),
             mirrored=gate.mirrored.summary(),
         )
+        if self._unexplained:  # another donor would not help: this rank's own replay would lack that write
+            report["own"]["stops"] += [(report["step"] + ahead, self._unexplained) for ahead in (0, 1)]
         interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
         pickle.dump({log.step: interrupted, **gate.own.records}, own)
         pickle.dump(gate.mirrored.records.copy(), mirrored)

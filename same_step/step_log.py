@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import pickle
+import signal
 import sys
+import traceback
 from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
 from .state.changing_line import users_line
-from .waiting import await_recovery
+from .waiting import await_recovery, say
 
 REFUSED = 86
 """The exit status of a rank that refuses a replay."""
@@ -29,9 +31,16 @@ class _Guard:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        if isinstance(error, Exception):
-            self._log.forbid(f"the hook can't follow the script: {error or type(error).__name__}")
-        return isinstance(error, Exception)
+        if not isinstance(error, Exception):
+            return False
+        self._log.forbid(f"the hook can't follow the script: {error or type(error).__name__}")
+        return not _is_from_signal_handler(error)
+
+
+def _is_from_signal_handler(error: Exception) -> bool:
+    """Such an error is the script's own, though it arose while the hook ran."""
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 class StepLog:
@@ -60,7 +69,7 @@ class StepLog:
     def refuse(self, why: str) -> NoReturn:
         """Stop the rank for good. An exception could be caught, and the script go on with wrong values."""
         why = f"step {self.step} can't be replayed: {why}{_users_line()}"
-        os.write(2, f"cw-snapshot: {why}\n".encode(errors="replace"))
+        say(why)
         if self.on_refusal:
             self.on_refusal(why)
         await_recovery("the job must roll back")
@@ -71,11 +80,11 @@ class StepLog:
             self.refuse(why)
         self.stop = self.stop or why + (line or _users_line())
 
-    def forbid(self, why: str) -> None:
+    def forbid(self, why: str, *, at_line: bool = True) -> None:
         """Ban the job for good. A replay that is not yet proven is refused."""
         if self.first_run:
             self.refuse(why)
-        self.ban = self.ban or why + _users_line()
+        self.ban = self.ban or why + (_users_line() if at_line else "")
 
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""

@@ -5,25 +5,52 @@ from __future__ import annotations
 import os
 import re
 import time
+from contextlib import suppress
 
 WAIT_VARIABLE = "CWSNAP_SAME_STEP_WAIT_S"
 _LOST_PEER = re.compile(
     r"gloo/transport|Connection (closed|reset) by peer|ncclRemoteError|ncclSystemError|communicator was abort"
 )
 _waited = False
+_waiting = False
+
+
+def seconds() -> int:
+    """Return how long the job's environment lets a rank wait for a recovery."""
+    chosen = os.environ.get(WAIT_VARIABLE, "")
+    return int(chosen) if chosen.isdecimal() else 0
+
+
+def is_waiting() -> bool:
+    return _waiting
+
+
+def give_up() -> None:
+    """Note that the process has waited in another way."""
+    global _waited
+    _waited = True
 
 
 def await_recovery(why: str) -> None:
     """Wait for the time that the job's environment sets. A process waits only once."""
-    global _waited
-    seconds = os.environ.get(WAIT_VARIABLE, "")
-    if not _waited and seconds.isdecimal() and int(seconds):
-        _waited = True
-        line = f"cw-snapshot: {why}. This rank waits {seconds} s for `cw-snapshot recover`, and then fails.\n"
-        os.write(2, line.encode(errors="replace"))
+    global _waiting
+    if _waited or not seconds():
+        return
+    give_up()
+    say(f"{why}. This rank waits {seconds()} s for `cw-snapshot recover`, and then goes on or fails.")
+    _waiting = True
+    try:
         # In short sleeps, so that the time stands still while the process is frozen.
-        for _ in range(int(seconds)):
+        for _ in range(seconds()):
             time.sleep(1)
+    finally:
+        _waiting = False
+
+
+def say(text: str) -> None:
+    """Write a line into the job's log, if it still has one."""
+    with suppress(OSError):
+        os.write(2, f"cw-snapshot: {text}\n".encode(errors="replace"))
 
 
 def is_lost_peer(error: BaseException) -> bool:

@@ -2,21 +2,52 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
-from cw_snapshot.coordinator.protocol.messages.same_step import STATUS, HookAnswer, HookQuestion
+from cw_snapshot.coordinator.protocol.messages.same_step import (
+    STATUS,
+    FingerprintsWanted,
+    HookAnswer,
+    HookQuestion,
+)
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
+from cw_snapshot.same_step.plan import (
+    UNWATCHED_STEPS,
+    LiveRank,
+    all_groups_span_nodes,
+    tensor_without_replica,
+    unmirrored_rank,
+)
 from cw_snapshot.snapshot.findings import Finding, Severity
 
+READY = "ready"
 _REFUSED = "same-step-refused"
 
 
-def hook_states(job: ClusterJob, cluster: Cluster) -> dict[int, HookAnswer | CwError]:
+@dataclass(frozen=True)
+class Readiness:
+    """What a recovery would do if a node of the job died now."""
+
+    verdict: str
+    """`ready` if it would lose no step, whichever node dies; otherwise why not."""
+    skippable_steps: int | None = None
+    """How many steps it would skip and not compute. None unless it is ready and its hooks tell that."""
+    steps_since_take: int | None = None
+    """None also before the first take."""
+
+
+def hook_states(
+    job: ClusterJob, cluster: Cluster, fingerprints: FingerprintsWanted | None = None
+) -> dict[int, HookAnswer | CwError]:
     """Return each tree's answer, or why its node gives none."""
     with cluster.connect(list(dict.fromkeys(job.nodes))) as clients:
         asked = {t: (clients[node], HookQuestion(job=job.id, tree=t)) for t, node in enumerate(job.nodes)}
+        if fingerprints:
+            for _, question in asked.values():
+                question["fingerprints"] = fingerprints
         return ask_each(STATUS, asked, only_reads=True)
 
 
@@ -29,14 +60,92 @@ def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
     jobs.update(job, start_findings=[*job.start_findings, refused.to_json()])
 
 
-def readiness(job: ClusterJob, cluster: Cluster) -> str:
-    """Return "ready" if a recovery of the job can skip steps, and otherwise why not."""
-    for tree, state in hook_states(job, cluster).items():
-        why = state.message if isinstance(state, CwError) else state["refusal"] or state["obstacle"]
-        if why:
-            return f"not ready on {job.nodes[tree]}: {why}"
-    refusals = (one for one in job.start_findings if one.get("code") == _REFUSED)
-    return next((f"in doubt: {one['what']}: {one['evidence']}" for one in refusals), "ready")
+class _NotReadyError(Exception):
+    def __init__(self, node: str, why: str) -> None:
+        super().__init__(f"not ready on {node}: {why}")
+
+
+def readiness(job: ClusterJob, cluster: Cluster) -> Readiness:
+    """Plan for the death of each node beforehand, from the running ranks' fingerprints."""
+    try:
+        states = _unobstructed_states(job, cluster)
+        # Hooks of older releases have neither fingerprints nor the length of their journals to give.
+        is_known = all("journal_from" in state for state in states)
+        if is_known:
+            _check_each_tree(job, states)
+            _check_replicas(job, cluster, min(state["step"] for state in states))
+    except _NotReadyError as error:
+        return Readiness(str(error))
+    for finding in job.start_findings:
+        if finding.get("code") == _REFUSED:
+            return Readiness(f"in doubt: {finding['what']}: {finding['evidence']}")
+    if not is_known:
+        return Readiness(READY)
+    step = min(state["step"] for state in states)
+    taken_at = max(state["taken_at"] for state in states)
+    computed = max(max(state["last_stop"], state["journal_from"] - 1) for state in states)
+    skippable = max(0, step - max(computed, taken_at, UNWATCHED_STEPS))
+    return Readiness(READY, skippable, max(0, step - taken_at) if taken_at else None)
+
+
+def _unobstructed_states(
+    job: ClusterJob, cluster: Cluster, fingerprints: FingerprintsWanted | None = None
+) -> list[HookAnswer]:
+    states = []
+    for tree, state in sorted(hook_states(job, cluster, fingerprints).items()):
+        if isinstance(state, CwError):
+            raise _NotReadyError(job.nodes[tree], state.message)
+        if why := state["refusal"] or state["obstacle"]:
+            raise _NotReadyError(job.nodes[tree], why)
+        states.append(state)
+    return states
+
+
+def _check_each_tree(job: ClusterJob, states: Sequence[HookAnswer]) -> None:
+    """Check what each tree knows by itself. A replay must end with a skipped step, so a death right after a
+    stop is a rollback.
+    """
+    for node, state in zip(job.nodes, states, strict=True):
+        if {"skipping", "proving"}.intersection(state.get("phases", ())):
+            raise _NotReadyError(node, "its last replay is not proven yet")
+        if doubt := state.get("doubt"):
+            raise _NotReadyError(node, doubt)
+        if state["step"] <= UNWATCHED_STEPS:
+            raise _NotReadyError(node, f"its first {UNWATCHED_STEPS} steps can't be skipped")
+        if state["last_stop"] >= state["step"]:
+            raise _NotReadyError(node, f"its last step can't be skipped: {state['why_last_stop']}")
+
+
+def _check_replicas(job: ClusterJob, cluster: Cluster, step: int) -> None:
+    states = _unobstructed_states(job, cluster, {"step": step, "whole": False})
+    ranks = _live_ranks(job, states)
+    if alone := unmirrored_rank(ranks):
+        why = f"the only copy of the journal of rank {alone.rank} is there too; it has most of the ranks"
+        raise _NotReadyError(alone.node, why)
+    if all_groups_span_nodes(ranks):
+        return
+    states = _unobstructed_states(job, cluster, {"step": step, "whole": True})
+    groups = {group: found for state in states for group, found in state.get("fingerprints", {}).items()}
+    lacking = tensor_without_replica(
+        _live_ranks(job, states), {group: one["prints"] for group, one in groups.items()}
+    )
+    if lacking:
+        rank, position = lacking
+        names = groups[rank.group]["names"]
+        name = names[position] if position < len(names) else f"tensor {position}"
+        raise _NotReadyError(
+            rank.node, f"no other node has a replica of the state of {name} on rank {rank.rank}"
+        )
+
+
+def _live_ranks(job: ClusterJob, states: Sequence[HookAnswer]) -> list[LiveRank]:
+    # The containers of a job on one node can still die one at a time.
+    places = job.nodes if len(set(job.nodes)) > 1 else [f"tree {tree}" for tree in range(len(job.nodes))]
+    return [
+        LiveRank(one["rank"], place, one["mirrors"], one["group"])
+        for place, state in zip(places, states, strict=True)
+        for one in state.get("groups", ())
+    ]
 
 
 def policy_view(job: ClusterJob, cluster: Cluster) -> tuple[bool, str]:

@@ -91,7 +91,7 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
         t.state == JobFacts.ENDED and not (t.exit_code or t.signal) for t in trees.values()
     )
     if found.state == "running" and wants_same_step(job.labels):
-        found.same_step = readiness(job, cluster)
+        found.same_step = readiness(job, cluster).verdict
     lost = [tree for tree, node in enumerate(job.nodes) if tree not in trees or node in found.lost_trees]
     lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
     if lease and lease.incarnation == job.incarnation and lease.silent_for:

@@ -35,7 +35,7 @@ class _QueuedCopy:
         return type(value), (value,)
 
     def __eq__(self, other: object) -> bool:
-        return bool(self._value() == other)
+        return bool(self._value() == other)  # another copy compares itself with the value in turn
 
 
 def has_arrived(note: Any) -> bool:
@@ -74,6 +74,16 @@ def gather(rows: Sequence[Any]) -> list[memoryview]:
             end = begin + rows[at].nbytes
             found[at], begin = data[begin:end], end
     return found
+
+
+def samples(tensors: Sequence[Any], most: int) -> list[memoryview]:
+    """Return the bytes of up to `most` elements of each tensor, spread evenly over its memory."""
+    rows = []
+    for tensor in tensors:
+        span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
+        distance = -(-span // most)
+        rows.append(tensor.detach().as_strided((-(-span // distance),), (distance,)))
+    return gather(rows)
 
 
 def _gpus(tensors: Sequence[Any]) -> set[Any]:

@@ -17,6 +17,8 @@ SMALL = 256
 """The most elements of a result whose values are journaled. So a skipped step has its true loss."""
 large_results: weakref.WeakSet[Any] = weakref.WeakSet()
 """The storages of the results whose values are not journaled. `cw_step` is the step that made each."""
+_placed: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The storages for which `note_place` was called, also in a replay."""
 
 
 class TensorEntry(NamedTuple):
@@ -30,15 +32,43 @@ class TensorEntry(NamedTuple):
     data: Any
 
 
-def describe(tensor: Any, step: int, *, whole: bool = False) -> TensorEntry:
-    """Return a result's entry. One that is not clean, or neither small nor `whole`, becomes tainted."""
+def describe(tensor: Any, step: int, key: Any, *, whole: bool = False) -> TensorEntry:
+    """Return a result's entry. One that is not clean, or neither small nor `whole`, becomes tainted.
+
+    :param key: names the result within its step, in every run alike.
+    """
     data = None
     if (whole or tensor.numel() <= SMALL) and marks.level_of(tensor) == marks.CLEAN:
         data = devices.values_of(tensor)
     else:
         taint(tensor, step)
+        note_place(tensor, step, key)
     shape = tuple(tensor.shape)
     return TensorEntry(shape, tensor.stride(), tensor.dtype, tensor.device, tensor.requires_grad, data)
+
+
+def note_place(tensor: Any, step: int, key: Any) -> None:
+    """Note where in its storage a large result of this step is, without keeping the tensor alive."""
+    storage = marks.storage_of(tensor)
+    if storage.cw_step != step or hasattr(storage, "cw_role") or tensor.is_conj() or tensor.is_neg():
+        return
+    place = tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
+    vars(storage).setdefault("cw_places", {}).setdefault(place, key)
+    _placed.add(storage)
+
+
+def living_results(step: int) -> list[tuple[Any, dict[Any, Any]]]:
+    """Return the storages of a step's large results that still exist, each with its results by key."""
+    found = []
+    for storage in list(_placed):
+        if storage.cw_step < step:
+            _placed.discard(storage)
+        elif storage.nbytes() and not hasattr(storage, "cw_role"):
+            views = {}
+            for (dtype, *layout), key in storage.cw_places.items():
+                views[key] = torch.empty(0, dtype=dtype, device=storage.device).set_(storage, *layout)
+            found.append((storage, views))
+    return found
 
 
 def taint(tensor: Any, step: int) -> None:
@@ -63,10 +93,11 @@ class SkippedGraphError(Exception):
     """A real backward pass needs the graph of a forward pass that was skipped."""
 
 
-def rebuild(entry: TensorEntry, step: int, *, with_graph: bool) -> Any:
+def rebuild(entry: TensorEntry, step: int, key: Any, *, with_graph: bool) -> Any:
     tensor = torch.empty_strided(entry.shape, entry.stride, dtype=entry.dtype, device=entry.device)
     if entry.data is None:
         marks.storage_of(marks.make_hollow(tensor)).cw_step = step
+        note_place(tensor, step, key)
     else:
         # An expanded tensor has fewer places than values.
         tensor = tensor.contiguous() if 0 in entry.stride else tensor

@@ -95,6 +95,31 @@ class TrainingState:
         yield from map(self._entry, self.parameters)
         yield from ({"": one} for one in self._average_tensors())
 
+    def own_tensors(self) -> list[Any]:
+        """Return the parameters with their gradients and optimizer states, and the buffers."""
+        found = marks.tensors_in([*map(self._entry, self.parameters), [one.grad for one in self.parameters]])
+        return [*found, *map(marks.local, found), *self.buffers()]
+
+    def names(self) -> list[str]:
+        """Return a name for each fingerprint."""
+        known: dict[int, str] = {}
+        parts = {id(part) for module in self.modules for part in module.children()}
+        for model in (module for module in self.modules if id(module) not in parts):
+            for name, parameter in model.named_parameters():
+                known.setdefault(id(parameter), name)
+        names = [known.get(id(one), f"a parameter of shape {list(one.shape)}") for one in self.parameters]
+        return names + [f"a moving average of {one.nbytes} bytes" for one in self._average_tensors()]
+
+    def checksums(self) -> list[tuple[str, int]]:
+        """Return the checksum of each whole tensor, with a name."""
+        entries = [*zip(self.names(), self._entries()), *(("a buffer", {"": one}) for one in self.buffers())]
+        return [
+            (f"the optimizer's {key.partition('.')[2]} of {name}" if key else name, marks.checksum(value))
+            for name, entry in entries
+            for key, value in entry.items()
+            if torch.is_tensor(value)
+        ]
+
     def taint(self) -> None:
         """Find all parameters, and mark them, their optimizer states and the buffers."""
         found = [one for module in self.modules for one in module._parameters.values() if one is not None]

@@ -241,12 +241,16 @@ class StateWatch:
         self._values = _Group(one for one in self.found.values() if _sort(type(one[1])) == "value")
         owners = [(path, vars(value)) for path, value in self.found.values() if is_users_object(value)]
         self._owners = owners + users_globals() if found else []
+        self._owned = {id(attributes) for _, attributes in self._owners}
+        self._paths = [(self.found.get(id(one)) or (type(one).__name__,))[0] for one in modules]
+        self._last_ids: list[int] = []
 
     def read(self, *, users_code: bool = True) -> WatchReading:
         """Without `users_code` only values are read: an array may share memory with the weights."""
         if not users_code:
             return WatchReading([(self._values, self._values.read())], [])
         found = self.found
+        self._add_changed_modules()
         roots = [
             (f"{path}.{key}", item)
             for path, owner in self._owners
@@ -256,6 +260,26 @@ class StateWatch:
         newer = _Group(find_state(roots, self._modules, found).values())
         groups = [(one, one.read()) for one in (self._group, newer)]
         return WatchReading(groups, list(map(dict.copy, self._attributes)))
+
+    def _add_changed_modules(self) -> None:
+        """From now on search a library's module too, if the glue has given it new attributes: a metric gets
+        new lists at each `reset`.
+        """
+        ids = list(map(id, itertools.chain.from_iterable(map(dict.values, self._attributes))))
+        last, self._last_ids = self._last_ids, ids
+        if ids == last or not self.found:
+            return
+        old = set(last)
+        for path, attributes in zip(self._paths, self._attributes):
+            if id(attributes) not in self._owned and any(
+                type(item) in _CONTAINERS
+                and id(item) not in old
+                and id(item) not in self.found
+                and not _is_hidden(key, item)
+                for key, item in attributes.items()
+            ):
+                self._owned.add(id(attributes))
+                self._owners.append((path, attributes))
 
     def changed_since(self, before: WatchReading) -> str:
         """Return the path of an object that has changed, or "". The modules' attributes don't count."""

@@ -206,7 +206,7 @@ def test_a_drill_replays_a_copy_of_the_job_and_the_page_says_ready(engine, make_
     cluster = protected(engine, make_lab(nodes=2, nics=1))
     done = engine.run("drill", "latest:train", "--same-step", "--json")
     assert done.code == 0, done
-    assert done.json["same_step"]["skipped_steps"] > 5
+    assert done.json["same_step"]["skipped_steps"] > 5 < done.json["same_step"]["compared_tensors"]
     engine.ok("status-page", "--output", page := engine.folder / "page.html")
     assert "<dt>Same-step recovery</dt><dd>ready</dd>" in page.read_text()
     assert cluster.finish() == undisturbed_training

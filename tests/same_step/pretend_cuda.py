@@ -6,13 +6,14 @@ It shows that the code for GPUs runs and journals the right values, not that its
 import contextlib
 import types
 
+import numpy as np
 import torch
 
 from cw_snapshot.same_step.state import devices
 
 
 def install():
-    offset = torch.zeros(1, dtype=torch.uint8).numpy()
+    offset = np.zeros(1, np.uint8)
     event = types.SimpleNamespace(synchronize=lambda: None, query=lambda: True)
     stream = types.SimpleNamespace(synchronize=lambda: None, record_event=lambda: event)
 

@@ -6,7 +6,15 @@ import random
 
 import pytest
 
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups, neighbours, nodes_of
+from cw_snapshot.same_step.plan import (
+    LiveRank,
+    RollbackNeededError,
+    make_plan,
+    needed_groups,
+    neighbours_of_all,
+    nodes_of,
+    tensor_without_replica,
+)
 
 
 def report(rank, mirrored, world, *, step=20, at_gate=False, stops=(), unusable="", shards=lambda rank: [0]):
@@ -58,12 +66,29 @@ def test_every_journal_is_mirrored_on_another_node_however_ranks_are_placed(seed
     nodes = [node for node, size in enumerate([*sizes, max(sizes)]) for _ in range(size)]
     draw.shuffle(nodes)
     for rank, node in enumerate(nodes):
-        mirror, _ = neighbours(nodes, rank)
+        mirror, _ = neighbours_of_all(nodes)[rank]
         assert nodes[mirror] != node
-        assert neighbours(nodes, mirror)[1] == rank
+        assert neighbours_of_all(nodes)[mirror][1] == rank
 
 
 def test_a_journal_is_not_mirrored_in_another_pod_of_the_same_machine():
     pods = [(machine, pod) for machine in (7, 8) for pod in range(4)]
-    assert all(pods[neighbours(nodes_of(pods), rank)[0]][0] != pods[rank][0] for rank in range(8))
+    assert all(pods[neighbours_of_all(nodes_of(pods))[rank][0]][0] != pods[rank][0] for rank in range(8))
     assert nodes_of([(7, 1), (7, 1), (7, 2)]) == [1, 1, 2]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_the_plan_made_beforehand_agrees_with_the_plans_after_each_death(seed):
+    dice, world = random.Random(seed), 4  # noqa: S311
+    shards = [[dice.randrange(2 + seed % 2) for _ in range(2)] for _ in range(world)]
+    survives = True
+    for dead in range(world):
+        reports = [
+            report(r, (r - 1) % world, world, shards=shards.__getitem__) for r in range(world) if r != dead
+        ]
+        try:
+            make_plan(reports)
+        except RollbackNeededError:
+            survives = False
+    ranks = [LiveRank(rank, f"n{rank}", (rank - 1) % world, str(shards[rank])) for rank in range(world)]
+    assert (tensor_without_replica(ranks, {str(one): one for one in shards}) is None) == survives

@@ -58,10 +58,13 @@ def slow(*values):
         ("backward pretend-cuda lerp large-buffers", 5, 15),
         ("glue large-buffers own-mode", 5, 15),
         ("optimizer late-logits", 5, 16),
+        ("forward compressed", 5, 15),
+        ("forward new-average", 5, 15),
         ("forward hsdp", 5, 15),
         ("forward compile", 5, 15),
         ("backward trainer.py", 5, 15),
-        ("optimizer lightning_module.py", 5, 16),
+        # Its first validation makes the tensors of new metrics.
+        ("optimizer lightning_module.py", 9, 16),
         # The survivor is rescued when it has written its averages, or its weights, for the next step.
         ("optimizer lerp", 5, 16),
         ("optimizer mul-add", 5, 16),
@@ -72,7 +75,7 @@ def slow(*values):
         # One survivor has passed the gate. The donor is still in it, and finishes the step for the rescue.
         ("optimizer held scaler lerp", 5, 16),
         slow("optimizer held hsdp", 5, 16),
-        slow("optimizer lightning_module.py held", 5, 16),
+        slow("optimizer lightning_module.py held", 9, 16),
     ],
 )
 def test_losses_metrics_and_weights_equal_an_undisturbed_run(trial, case, first, last):
@@ -130,7 +133,6 @@ CALL, STEP = "logits = model(batch)", "scaler.step(optimizer)"
         ("renorm", "forward changes the weights", CALL),
         ("unpicklable", "the result of forward can't be journaled", CALL),
         ("late-gradient", "a gradient after the optimizer's step", "weight.grad.norm()"),
-        ("new-average", "reads a large result", "averages[at] = "),
         ("replace-data", "replaces the `.data` of a parameter", STEP),
         ("noise", "changes the weights outside the optimizer's step", "weight.add_(torch.randn"),
         ("odd-tensors", "a sparse or quantized tensor", "to_sparse()"),
@@ -178,6 +180,62 @@ def test_a_replay_that_would_be_wrong_is_refused(trial, habit, reason):
     assert re.search(rf"{reason}.*training\.py:\d+", outcome["refusals"][0])
 
 
+@pytest.mark.parametrize(
+    ("habit", "reason"),
+    [
+        ("step-hook", "the optimizer's step changes a kept tensor of shape [400]"),
+        ("momentum", "forward changes the weights"),
+        ("add_through_data", "forward changes a kept tensor of shape [3]"),
+        ("add_natively", "forward changes a kept tensor of shape [3]"),
+        ("replace", "replace"),
+        ("replace held-by-script", "replace"),
+        ("collector", "forward changes Collector.seen"),
+        ("metric", "forward changes"),
+        ("metric inference", "forward changes"),
+    ],
+)
+def test_state_that_a_library_keeps_is_seen_however_it_is_written(trial, habit, reason):
+    outcome = trial(f"backward hidden_state.py {habit}")
+    assert reason in outcome["rollback"]
+    assert reason in outcome["obstacle"]
+
+
+def test_a_tensor_that_a_first_evaluation_leaves_behind_is_computed(trial):
+    assert skipped(trial("forward hidden_state.py calibrate")) == (9, 15)
+
+
+def test_results_that_go_to_numpy_after_the_step_are_journaled_whole(trial):
+    assert skipped(trial("optimizer hidden_state.py predictions"))[1] == 16
+
+
+def test_a_write_among_thousands_of_kept_tensors_is_found_by_the_rescue(trial):
+    assert "kept tensor of shape [3]" in trial("backward hidden_state.py data-set add_natively")["rollback"]
+
+
+def test_only_the_newest_records_have_large_results(trial):
+    outcome = trial("optimizer hidden_state.py late-logits")
+    assert skipped(outcome) == (5, 16)
+    assert outcome["journal_bytes"] < 4 * 2 * (700 * 400 * 4)
+
+
+@pytest.mark.parametrize(
+    ("habit", "reason"),
+    [
+        ("probe", "rank 1 has not called the optimizer within 2 s"),
+        ("probe no-barrier", "has not called the optimizer"),
+        ("join", "rank 0 has not called the optimizer within 2 s"),
+        ("no-port", "the ranks can't connect"),
+        ("hook-fault", "the hook can't follow the script"),
+        ("handler", "the hook can't follow the script"),
+        ("swap", ""),
+    ],
+)
+def test_a_healthy_job_ends_as_without_the_hook(trial, habit, reason):
+    logs = "".join(trial(f"never hidden_state.py {habit}")["logs"])
+    assert reason in logs
+    assert ("same-step recovery is off" in logs) == bool(reason)
+
+
 BLIND = {
     "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:20",
     "error_feedback_compression": "DDP has a communication hook with a state",
@@ -195,4 +253,5 @@ def test_scripts_that_were_written_without_a_look_at_the_hook(trial, name):
     if name in BLIND:
         assert re.search(BLIND[name], outcome["rollback"])
     else:
-        assert skipped(outcome) == (5, 15)
+        # The queue keeps large results, so the hook first has to learn that it must journal them whole.
+        assert skipped(outcome) == (7 if name == "negative_queue" else 5, 15)

@@ -137,6 +137,10 @@ if has("hsdp") or has("fsdp"):
         fully_shard(part, mesh=mesh)
 elif not has("unsynchronized"):
     model = nn.parallel.DistributedDataParallel(module)
+if has("compressed"):
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    model.register_comm_hook(None, default_hooks.fp16_compress_hook)
 if has("compile"):
     model = torch.compile(model, backend="aot_eager")
 if has("compile") or has("compiled-loss"):

@@ -3,7 +3,8 @@
     trial.py FOLDER MOMENT HABIT …
     trial.py                             the same for each line of the input, which has those words as JSON
 
-MOMENT is a key of `MOMENTS`, or a seed. The script is training.py, or the first HABIT if that ends in `.py`.
+MOMENT is a key of `MOMENTS`, a seed, or `never`.
+The script is training.py, or the first HABIT if that ends in `.py`.
 A start from step 0 stands in for the restore. Ranks are forks, so that torch is imported once.
 """
 
@@ -25,8 +26,9 @@ import torch
 import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from cw_snapshot.same_step import journal, patches
+from cw_snapshot.same_step import journal, patches, waiting
 from cw_snapshot.same_step.control import RankControl
+from cw_snapshot.same_step.gate.step_gate import StepGate
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
@@ -44,6 +46,7 @@ MOMENTS = {
 IMPORTS = {
     "trainer.py": ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"],
     "lightning_module.py": ["lightning"],
+    "metric": ["torchmetrics"],
     "hsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
 }
 undisturbed = {}
@@ -70,7 +73,7 @@ class Trial:
         self.script, self.words = (HERE / habits[0], habits[1:]) if named else (HERE / "training.py", habits)
         self.world = 4 if "hsdp" in habits else 3 if "held" in habits else 2
         self.victim, self.settle = 1, SETTLE_SECONDS
-        if moment not in MOMENTS:
+        if moment not in (*MOMENTS, "never"):
             dice = random.Random(int(moment))  # noqa: S311
             self.victim, self.step = dice.randrange(self.world), dice.randint(8, 20)
             self.share, self.settle = dice.random(), dice.choice([0, SETTLE_SECONDS])
@@ -103,7 +106,7 @@ class Trial:
         init = torch.distributed.init_process_group
         store = {"init_method": f"file://{out}/store", "rank": rank, "world_size": self.world}
         torch.distributed.init_process_group = lambda backend, **_: init(backend, **store)
-        torch.distributed.destroy_process_group = lambda: None
+        torch.distributed.destroy_process_group = lambda *_: None
         try:
             body(rank, out)
             torch.distributed.barrier()
@@ -153,10 +156,22 @@ class Trial:
 
         hook.log.next_step = then_take
 
+    def note_obstacle(self, hook, file):
+        """Keep what `ps` would say before the fatal step."""
+        next_step = hook.log.next_step
+
+        def then_note():
+            next_step()
+            if hook.log.step == self.step - 1:
+                publish(file, RankControl(hook).on_status([])["obstacle"])
+
+        hook.log.next_step = then_note
+
     def die_or_survive(self, rank, out):
         hook, stuck = patches.install(), threading.Event()
         if "small-journal" in self.habits:
             journal.MOST_BYTES = SMALL_JOURNAL_BYTES
+        self.note_obstacle(hook, out / f"obstacle-{rank}")
         if "takes" in self.habits:
             self.take_at_times(hook)
         if rank == self.victim:
@@ -167,7 +182,7 @@ class Trial:
             if not (out / "dead").exists():
                 time.sleep(0.05)
             if not (out / "dead").exists():
-                traceback.print_exception(type(error), error, error.__traceback__)
+                print(f"rank {rank} waits without a death: {error}", flush=True)
             stuck.set()
             time.sleep(self.rank_seconds)
 
@@ -179,8 +194,8 @@ class Trial:
             return voted
 
         if "held" in self.habits and rank == self.world - 1:  # the replay reads the last donor's file
-            pass_through, journal.StepGate.pass_through = journal.StepGate.pass_through, never_return
-        patches.await_if_peer_lost = wait
+            pass_through, StepGate.pass_through = StepGate.pass_through, never_return
+        patches.await_if_peer_lost = waiting.await_recovery = wait
         threading.Thread(target=self.be_rescued, args=(hook, rank, out, stuck), daemon=True).start()
         try:
             self.train(out)
@@ -256,9 +271,16 @@ class Trial:
         if self.habits not in undisturbed:
             undisturbed[self.habits] = self.run_whole("plain", lambda: None)
         outcome = {"undisturbed": undisturbed[self.habits]}
+        if self.moment == "never":
+            return {
+                **outcome,
+                "losses": self.run_whole("hooked", self.install_and_log),
+                "logs": self.read("hooked", "log"),
+            }
         if reason := self.rescue_and_plan(self.start("death", self.die_or_survive)):
             outcome["rollback"] = reason
-        else:
+        outcome["obstacle"] = max(json.loads(one.read_text()) for one in self.folder.glob("death/obstacle-?"))
+        if not reason:
             files = [self.folder / "death" / name for name in self.journals.values()]
             outcome["journal_bytes"] = max(file.stat().st_size for file in files)
             outcome["journal_starts"] = [min(pickle.loads(file.read_bytes())) for file in files]  # noqa: S301
@@ -276,6 +298,10 @@ class Trial:
             outcome["refusals"] = [line["why"] for line in lines if line["phase"] == "refused"]
         outcome["losses"] = self.run_whole("rollback", self.install_and_note_ban)
         return {**outcome, "first_ban": (self.folder / "rollback/ban").read_text()}
+
+    def install_and_log(self):
+        os.dup2(os.open(self.folder / f"hooked/log.{os.environ['RANK']}", os.O_WRONLY | os.O_CREAT), 2)
+        sys.modules["installed_hook"] = types.SimpleNamespace(hook=patches.install())
 
     def install_and_note_ban(self):
         log = patches.install().log

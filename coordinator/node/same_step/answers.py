@@ -66,7 +66,7 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
     job, tree = question["job"], question["tree"]
     view = _view(settings, job, tree, ordinary_uid(question.get("who", {})))
     (ranks, obstacle), lines = _ranks(view), _progress(settings, tree, view)
-    return {
+    answer: asked.HookAnswer = {
         "runs": view.state is JobState.RUNNING,
         "ranks": [one.rank for one in ranks],
         "step": min((one.step for one in ranks), default=0),
@@ -77,6 +77,29 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
         "refusal": _refusal(lines, view),
     }
+    if ranks and all(one.mirrors is not None for one in ranks):
+        answer["why_last_stop"] = max(ranks, key=lambda one: one.last_stop).why_last_stop
+        answer["doubt"] = max(one.doubt for one in ranks)
+        answer["journal_from"] = max(one.journal_from for one in ranks)
+        if "fingerprints" in question and not obstacle:
+            _add_fingerprints(answer, ranks, question["fingerprints"])
+    return answer
+
+
+def _add_fingerprints(
+    answer: asked.HookAnswer, ranks: list[HookedRank], wanted: asked.FingerprintsWanted
+) -> None:
+    answer["groups"], answer["fingerprints"] = [], {}
+    for one in ranks:
+        try:
+            told = ask_hook(one.pid, "fingerprints", step=wanted["step"], whole=wanted["whole"])
+            group = str(told["group"])[:64]
+            answer["groups"].append({"rank": one.rank, "mirrors": one.mirrors or 0, "group": group})
+            if wanted["whole"]:
+                names = [str(name)[:200] for name in told["names"]]
+                answer["fingerprints"][group] = {"prints": list(map(int, told["prints"])), "names": names}
+        except (CwError, KeyError, TypeError, ValueError):
+            answer["obstacle"] = f"rank {one.rank} has no record of step {wanted['step']}"
 
 
 def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> asked.RescueAnswer:
@@ -130,6 +153,10 @@ def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.
     ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
     usable = set(plan["donors"])
     donors = {plan["groups"][one.rank]: one for one in ranks if one.rank in usable}
+
+    # Before any writes: the donors of a node write at once, and each would find room for itself alone.
+    sizes = (ask_hook(one.pid, "size").get("bytes", 0) for one in donors.values() if one.mirrors is not None)
+    folder.require_room(sum(size for size in sizes if isinstance(size, int)))
 
     def one(group: int) -> None:
         with folder.writing(f"tensors-{group}") as file:

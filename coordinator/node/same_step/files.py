@@ -6,6 +6,7 @@ Journals and tensors are the job's pickles: root only copies them. A file has it
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import tempfile
@@ -18,9 +19,21 @@ from typing import IO, Any
 
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
 from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.output import disk_reserve
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
+
+
+class NoRoomForRescueError(CwError):
+    """The state folder can't take {needed_mib} MiB for the rescue: a job may fill {share_mib} MiB there.
+
+    Fix: give the state folder a disk with twice that much free, or free some of it.
+    """
+
+    code = "rescue-room"
+    exit_code = ExitCode.REFUSED
 
 
 class RescueFolder:
@@ -42,8 +55,25 @@ class RescueFolder:
         with tempfile.NamedTemporaryFile(dir=self.path) as file:
             yield file
             file.flush()
+            self.require_room(0)  # a rank may have written more than it has announced
             (self.path / name).unlink(missing_ok=True)
             (self.path / name).hardlink_to(file.name)
+
+    def require_room(self, nbytes: int) -> None:
+        """Check that the job's rescues fit into its share of the disk with `nbytes` more.
+
+        As for logs, that share is half of what is free beyond the reserve for records. So no job can keep the
+        node from recording other jobs.
+        """
+        used = 0
+        for file in self.path.parent.glob("*/*"):
+            with suppress(FileNotFoundError):
+                seen = file.stat()
+                used += seen.st_blocks * 512 // max(seen.st_nlink, 1)
+        disk = os.statvfs(self.path.parents[2])
+        share = max(disk.f_bavail * disk.f_frsize + used - disk_reserve.reserve(disk), 0) // 2
+        if used + nbytes > share:
+            raise NoRoomForRescueError(needed_mib=-(-(used + nbytes) >> 20), share_mib=share >> 20)
 
     def names(self) -> list[str]:
         return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name))

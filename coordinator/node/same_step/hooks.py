@@ -27,6 +27,13 @@ class HookedRank:
     last_stop: int
     obstacle: str
     replay: str
+    doubt: str = ""
+    why_last_stop: str = ""
+    journal_from: int = 0
+    mirrors: int | None = None
+    """The rank whose journal it has a copy of. None for the hook of an older release, which knows fewer
+    requests.
+    """
 
 
 def ask_hook(
@@ -40,6 +47,22 @@ def ask_hook(
     return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
 
 
+def _hooked_rank(pid: int, status: dict[str, Any]) -> HookedRank:
+    return HookedRank(
+        pid=pid,
+        rank=int(status["rank"]),
+        step=int(status["step"]),
+        taken_at=int(status["taken_at"]),
+        last_stop=int(status["last_stop"]),
+        obstacle=str(status["obstacle"]),
+        replay=str(status["replay"]),
+        doubt=str(status.get("doubt", ""))[:500],
+        why_last_stop=str(status.get("why_last_stop", ""))[:500],
+        journal_from=int(status.get("journal_from", 0)),
+        mirrors=int(status["mirrors"]) if "mirrors" in status else None,
+    )
+
+
 def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank], str]:
     """Return the ranks among these processes, and why they are not ready for a recovery, if they are not."""
     ranks, problems, loaded = [], [], False
@@ -48,10 +71,7 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
             answer = ask_hook(pid, do)
             loaded |= bool(answer)
             if answer.get("rank") is not None:
-                rank, step, taken, stop = (int(answer[k]) for k in ("rank", "step", "taken_at", "last_stop"))
-                ranks.append(
-                    HookedRank(pid, rank, step, taken, stop, str(answer["obstacle"]), str(answer["replay"]))
-                )
+                ranks.append(_hooked_rank(pid, answer))
             elif answer.get("obstacle"):
                 problems.append(str(answer["obstacle"]))
         except (CwError, KeyError, TypeError, ValueError):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder
@@ -35,13 +37,15 @@ def offer(folder: RescueFolder, key: bytes) -> int:
                         connection.send(0, data)
                 connection.send(0, b"")
 
-    def serve() -> None:
-        with listener:
-            while folder.path.exists():
-                acceptor.run(_CHECK_INTERVAL)
+    def stop_with_folder() -> None:
+        while folder.path.exists():
+            time.sleep(_CHECK_INTERVAL.total_seconds())
+        with suppress(OSError):
+            listener.shutdown(socket.SHUT_RDWR)
 
     acceptor, port = Acceptor(listener, send, HANDSHAKE), int(listener.getsockname()[1])
-    threading.Thread(target=serve, name="rescue", daemon=True).start()
+    acceptor.start()
+    threading.Thread(target=stop_with_folder, name="rescue", daemon=True).start()
     return port
 
 
@@ -60,6 +64,7 @@ def fetch(folder: RescueFolder, key: bytes, sources: dict[str, tuple[str, int]])
             connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE, dialled=True)
             connection.send(0, name.encode())
             if size := int(bytes(connection.receive()[1])):
+                folder.require_room(size)
                 os.posix_fallocate(file.fileno(), 0, size)  # fail now, not after minutes of copying
             while data := connection.receive()[1]:
                 file.write(data)

@@ -20,13 +20,33 @@ def with_same_step(labels: Mapping[str, str], *, on: bool) -> dict[str, str]:
     return {**labels, LABEL: "on"} if on else dict(labels)
 
 
+class FingerprintsWanted(TypedDict):
+    step: int
+    whole: bool
+    """Whether each tensor's is wanted, and not only each rank's digest."""
+
+
 class HookQuestion(TreeQuestion):
+    fingerprints: NotRequired[FingerprintsWanted]
     who: NotRequired[Mapping[str, Any]]
     """The caller. The agent sets this."""
 
 
+class RankGroup(TypedDict):
+    """The fields of a `LiveRank` that its node knows."""
+
+    rank: int
+    mirrors: int
+    group: str
+
+
+class GroupFingerprints(TypedDict):
+    prints: list[int]
+    names: list[str]
+
+
 class HookAnswer(TypedDict):
-    """What the hooks of one tree say."""
+    """What the hooks of one tree say. Older agents and hooks leave out the optional fields."""
 
     runs: bool
     ranks: list[int]
@@ -42,6 +62,15 @@ class HookAnswer(TypedDict):
     """Those of its ranks in the replay of this incarnation; empty if it had none."""
     first_skipped: int
     refusal: str
+    doubt: NotRequired[str]
+    """Why some deaths would be rollbacks, although there is no obstacle."""
+    why_last_stop: NotRequired[str]
+    journal_from: NotRequired[int]
+    """The oldest step of which all its ranks have a record."""
+    groups: NotRequired[list[RankGroup]]
+    """If fingerprints were wanted."""
+    fingerprints: NotRequired[dict[str, GroupFingerprints]]
+    """By group, if they were wanted whole."""
 
 
 class RescueQuestion(JobQuestion):

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from dataclasses import astuple
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
 from cw_snapshot.coordinator.cluster import hook_states
+from cw_snapshot.coordinator.drill.replay_check import first_difference
+from cw_snapshot.coordinator.node.same_step.files import NoRoomForRescueError, RescueFolder
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.removal import remove
@@ -20,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs.rollback_marks import (
 from cw_snapshot.coordinator.recovery import same_step
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.output.disk_reserve import RESERVE
 
 PROVEN = {"runs": True, "step": 11, "taken_at": 2, "phases": ["proven"], "first_skipped": 3, "refusal": ""}
 
@@ -51,7 +57,7 @@ def test_a_job_is_not_called_ready_after_a_refused_replay(tmp_path, monkeypatch,
     recovery.rescue([], "s")
     recovery.hand_over_recorded(jobs)
     doubt = f"in doubt: its last replay was refused: {refusal}"
-    assert hook_states.readiness(jobs.find("a"), MagicMock()) == (doubt if refusal else "ready")
+    assert hook_states.readiness(jobs.find("a"), MagicMock()).verdict == (doubt if refusal else "ready")
 
 
 def test_nobody_waits_for_the_outcome_of_a_replay_whose_leader_has_died(tmp_path):
@@ -71,3 +77,57 @@ def test_rescued_weights_are_removed_with_their_job(tmp_path):
     (rescues_folder(tmp_path, "a") / "1").mkdir(parents=True)
     assert remove(tmp_path, "a", None)
     assert not rescues_folder(tmp_path, "a").exists()
+
+
+def running(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
+    """Return the readiness of a job with a rank on each node, whose tensors have these fingerprints."""
+
+    def states(_job, _cluster, wanted=None):
+        answers = {}
+        for rank, own in enumerate(prints):
+            answers[rank] = {"refusal": "", "obstacle": "", "step": 50, "taken_at": 20, "last_stop": 4}
+            answers[rank] |= {"journal_from": 1, "why_last_stop": "it saves", **changes}
+            if wanted:
+                answers[rank]["groups"] = [
+                    {"rank": rank, "mirrors": (rank - 1) % len(prints), "group": str(own)}
+                ]
+            if wanted and wanted["whole"]:
+                answers[rank]["fingerprints"] = {str(own): {"prints": own, "names": ["first", "second"]}}
+        return answers
+
+    monkeypatch.setattr(hook_states, "hook_states", states)
+    return astuple(hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock()))
+
+
+def test_ready_means_that_any_node_may_die_now(monkeypatch):
+    same = [[1, 2], [1, 2]]
+    assert running(monkeypatch, same) == ("ready", 30, 30)
+    assert running(monkeypatch, same, last_stop=45) == ("ready", 5, 30)
+    assert running(monkeypatch, same, journal_from=41) == ("ready", 10, 30)
+    assert running(monkeypatch, same, taken_at=0) == ("ready", 46, None)
+    assert running(monkeypatch, same, last_stop=50)[0].endswith("can't be skipped: it saves")
+    assert running(monkeypatch, [[1, 2], [1, 3]])[0].endswith("replica of the state of second on rank 1")
+    assert running(monkeypatch, [[1, 2], [1, 3], [4, 2], [4, 3]], nodes="abcd")[0] == "ready"
+    assert "the journal of rank 1" in running(monkeypatch, [[1, 2]] * 3, nodes="aab")[0]
+
+
+def test_a_rescue_may_fill_half_of_what_is_free_beyond_the_reserve(tmp_path, monkeypatch):
+    folder, free = RescueFolder(tmp_path, "a", 1), [RESERVE + (8 << 20)]
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: SimpleNamespace(f_blocks=1 << 40, f_frsize=1, f_bavail=free[0])
+    )
+    folder.require_room(4 << 20)
+    with pytest.raises(NoRoomForRescueError, match="5 MiB"):
+        folder.require_room(5 << 20)
+    with pytest.raises(NoRoomForRescueError), folder.writing("tensors-0") as file:
+        file.write(os.urandom(5 << 20))
+        free[0] -= 5 << 20
+    assert not list(folder.path.iterdir())
+
+
+def test_a_drill_names_what_differs_from_the_undisturbed_copy():
+    first = {"step": 9, "state": [("weight", 1)], "kept": [("a kept tensor of shape [3]", 2)]}
+    assert first_difference(first, first) == ""
+    assert first_difference(first, first | {"state": [("weight", 5)]}).startswith("weight differs")
+    assert first_difference(first, first | {"kept": []}).startswith("a kept tensor of shape [3] differs")
+    assert "could not be compared" in first_difference(first, {})

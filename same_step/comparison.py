@@ -1,0 +1,41 @@
+"""The checksums of what a rank keeps after a step, by which a drill compares a replay with a first run."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import IO, TYPE_CHECKING
+
+from .state import marks
+
+if TYPE_CHECKING:
+    from .hook import RankHook
+
+_HOLD_SECONDS = 600
+
+
+class RankComparison:
+    """A request for those checksums.
+
+    :param number: positive, and the same for all ranks.
+    :param file: gets a line of JSON with the step and the checksums.
+    :param hold: report the first step at which all ranks have this request, and then stand still, to be
+        rescued there. Otherwise report the last step that a replay skips.
+    """
+
+    def __init__(self, number: int, file: IO[bytes], *, hold: bool) -> None:
+        self.number, self._file, self.hold = number, file, hold
+
+    def report(self, hook: RankHook) -> None:
+        """Write the checksums. Call it at the end of a step."""
+        kept = [
+            (f"a kept tensor of shape {list(one.shape)}", marks.checksum(one)) for one in hook.kept.lasting()
+        ]
+        found = {"step": hook.log.step, "state": hook.state.checksums(), "kept": sorted(set(kept))}
+        with self._file:
+            self._file.write(json.dumps(found).encode() + b"\n")
+
+    @staticmethod
+    def stand_still() -> None:
+        for _ in range(_HOLD_SECONDS):
+            time.sleep(1)

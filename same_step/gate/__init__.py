@@ -1,0 +1,1 @@
+"""The gate before each optimizer step, and the connections between ranks over which it runs."""

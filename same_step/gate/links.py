@@ -1,0 +1,190 @@
+"""A rank's connections to the few ranks that the gate needs. Each carries messages in one direction.
+
+Invariant: no call here waits for ever, and none fails but with `GateOffError`. To tell a dead rank from one
+that will never come to the gate, each rank sends a sign of life whenever it has sent nothing for a second.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import select
+import socket
+import struct
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+
+from .. import waiting
+
+_HEADER = struct.Struct("<BQ")
+"""A message's kind, and the length of what follows."""
+_DATA, _BUSY, _WAITING, _OFF = range(4)
+"""`_BUSY` and `_WAITING` are signs of life. A rank is waiting at the gate, or for a recovery."""
+_SIGN_SECONDS = 1.0
+_SILENT_SECONDS = 5.0
+_POLL_SECONDS = 0.25
+"""Time is counted in polls, so that it stands still while a take or migration has stopped the process."""
+
+
+class GateOffError(Exception):
+    """The ranks no longer meet at the gate. The message says why."""
+
+
+class PeerLinks:
+    """Only the rank's main thread sends and receives."""
+
+    def __init__(self, outgoing: Mapping[int, socket.socket], incoming: Mapping[int, socket.socket]) -> None:
+        self._outgoing = dict(outgoing)
+        self._incoming = dict(incoming)
+        self._unsent = {rank: bytearray() for rank in outgoing}
+        self._unread = {rank: bytearray() for rank in incoming}
+        self._sent_at = time.monotonic()
+        self._sending = threading.Lock()
+        self._receiving = False
+        self._off = False
+        self.dying = False
+        for link in (*outgoing.values(), *incoming.values()):
+            link.setblocking(False)
+        threading.Thread(target=self._send_signs_of_life, name="cw-same-step-gate", daemon=True).start()
+        atexit.register(self._at_exit)
+        os.register_at_fork(after_in_child=self._forget)
+
+    def send(self, rank: int, data: bytes) -> None:
+        """Queue a message. What the socket does not take now is sent while `receive` waits."""
+        with self._sending:
+            self._queue(rank, _DATA, data)
+
+    def receive(self, rank: int, patience: float) -> bytes:
+        """Return the next message of a rank.
+
+        :param patience: the seconds for which that rank may be alive and busy with something else.
+        :raises GateOffError: it has turned its gate off, has not come, or is gone and was not recovered.
+        """
+        self._receiving = True
+        try:
+            return self._receive(rank, patience)
+        finally:
+            self._receiving = False
+
+    def turn_off(self, why: str) -> None:
+        """Tell the ranks that wait for us not to, and close the connections."""
+        if self._off:
+            return
+        with self._sending:
+            for rank in list(self._outgoing):
+                self._queue(rank, _OFF, why.encode(errors="replace"))
+            self._off = True
+        for link in self._incoming.values():
+            link.close()
+
+    def _receive(self, rank: int, patience: float) -> bytes:
+        busy_for = 0.0
+        silent_for = 0.0
+        last_sign = _BUSY
+        while True:
+            while message := self._next_message(rank):
+                kind, data = message
+                if kind == _DATA:
+                    return data
+                if kind == _OFF:
+                    raise GateOffError(data.decode(errors="replace"))
+                last_sign = kind
+                if kind == _WAITING:
+                    busy_for = 0.0
+                # Only a sign of life can end the patience: a rank that has just died is not busy.
+                elif busy_for > patience:
+                    raise GateOffError(
+                        f"rank {rank} has not called the optimizer within {patience:.0f} s of another rank"
+                    )
+            waited, heard = self._poll(rank)
+            silent_for = 0.0 if heard else silent_for + waited
+            if last_sign == _BUSY and silent_for < _SILENT_SECONDS:
+                busy_for += waited
+            if silent_for > max(waiting.seconds(), patience, _SILENT_SECONDS):
+                waiting.give_up()
+                raise GateOffError(f"rank {rank} has not answered for {silent_for:.0f} s")
+
+    def _next_message(self, rank: int) -> tuple[int, bytes] | None:
+        unread = self._unread[rank]
+        if len(unread) < _HEADER.size:
+            return None
+        kind, length = _HEADER.unpack_from(unread)
+        end = _HEADER.size + length
+        if len(unread) < end:
+            return None
+        data = bytes(unread[_HEADER.size : end])
+        del unread[:end]
+        return kind, data
+
+    def _poll(self, rank: int) -> tuple[float, bool]:
+        """Send and receive what is possible. Return the seconds waited, and whether the rank was heard."""
+        link = self._incoming[rank]
+        poll = select.poll()
+        poll.register(link, select.POLLIN)
+        with self._sending:
+            for other, outgoing in self._outgoing.items():
+                if self._unsent[other]:
+                    poll.register(outgoing, select.POLLOUT)
+        begun = time.monotonic()
+        poll.poll(_POLL_SECONDS * 1e3)
+        waited = min(time.monotonic() - begun, _POLL_SECONDS)
+        with self._sending:
+            self._flush_all()
+        try:
+            data = link.recv(1 << 18)
+        except BlockingIOError:
+            return waited, False
+        except OSError:
+            data = b""
+        if not data:
+            waiting.await_recovery(f"rank {rank} is gone")
+            raise GateOffError(f"the connection to rank {rank} is lost")
+        self._unread[rank] += data
+        return waited, True
+
+    def _queue(self, rank: int, kind: int, data: bytes) -> None:
+        if rank in self._outgoing:
+            self._unsent[rank] += _HEADER.pack(kind, len(data)) + data
+            self._sent_at = time.monotonic()
+            self._flush(rank)
+
+    def _flush_all(self) -> None:
+        for rank in [rank for rank in self._outgoing if self._unsent[rank]]:
+            self._flush(rank)
+
+    def _flush(self, rank: int) -> None:
+        unsent = self._unsent[rank]
+        try:
+            del unsent[: self._outgoing[rank].send(unsent, socket.MSG_NOSIGNAL)]
+        except BlockingIOError:
+            pass
+        except OSError:  # it has turned its gate off, or is dead; whoever waits for it finds out which
+            self._outgoing.pop(rank).close()
+
+    def _send_signs_of_life(self) -> None:
+        while self._outgoing:
+            time.sleep(_SIGN_SECONDS)
+            with self._sending:
+                self._flush_all()
+                is_due = time.monotonic() - self._sent_at > _SIGN_SECONDS / 2
+                kind = _WAITING if self._receiving or waiting.is_waiting() else _BUSY
+                for rank in [rank for rank in self._outgoing if not self._unsent[rank]]:
+                    if self._off:
+                        self._outgoing.pop(rank).close()
+                    elif is_due:
+                        self._queue(rank, kind, b"")
+
+    def _at_exit(self) -> None:
+        """After a crash the connections just end, so that the other ranks wait for a recovery."""
+        if not self.dying and not hasattr(sys, "last_value"):
+            self.turn_off("a rank has ended before the others")
+
+    def _forget(self) -> None:
+        """In a child, such as a loader's worker, whose copies would hide the rank's death."""
+        self._off = True
+        for link in (*self._outgoing.values(), *self._incoming.values()):
+            with suppress(OSError):
+                link.close()

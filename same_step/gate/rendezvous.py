@@ -1,0 +1,185 @@
+"""Connects a rank to its peers at the gate, by way of the store of torch's default process group.
+
+It uses no collective: one that some ranks never join would hang the job. Each rank writes its address, and
+rank 0 tells each its peers, so the store gets a few requests for each rank.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hmac
+import json
+import os
+import socket
+import struct
+import time
+import zlib
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from ..plan import neighbours_of_all, nodes_of
+from .links import GateOffError, PeerLinks
+
+_TOKEN_BYTES = 16
+_HELLO = struct.Struct(f"<{_TOKEN_BYTES}sI")
+"""A rank's first message: the token of the rank that it has dialled, and its own rank."""
+_SECONDS, _SECONDS_FOR_A_RANK = 30.0, 0.01
+_HELLO_SECONDS = 2.0
+_LONGEST_POLL = 0.25
+_SIOCGIFADDR = 0x8915
+
+
+class Peers(NamedTuple):
+    links: PeerLinks
+    next: int
+    """The rank that mirrors this one."""
+    previous: int
+    """The rank that this one mirrors."""
+
+
+def distances(world: int) -> list[int]:
+    """Return how far ahead a rank's peer is in each round of the gate's barrier."""
+    return [1 << power for power in range((world - 1).bit_length())]
+
+
+class Rendezvous:
+    """One rank's part. All ranks must make theirs at about the same time."""
+
+    def __init__(self, rank: int, world: int) -> None:
+        self._rank, self._world = rank, world
+        self._store: Any = dist.distributed_c10d._get_default_store()
+        # torchrun's store may outlive the ranks that it restarts.
+        start = self._store.add(f"cw-snapshot/gate/{world}/starts/{rank}", 1)
+        self._prefix = f"cw-snapshot/gate/{world}/{start}/"
+        self._seconds_left = _SECONDS + _SECONDS_FOR_A_RANK * world
+
+    def connect(self) -> Peers:
+        """:raises GateOffError: a rank has not come in time, or can't be reached."""
+        try:
+            with ExitStack() as on_failure:
+                peers = self._connect(on_failure)
+                on_failure.pop_all()
+                return peers
+        except Exception as error:
+            why = str(error) if isinstance(error, GateOffError) else f"the ranks can't connect: {error}"
+            with suppress(Exception):  # so that the others need not wait for their own deadline
+                self._store.set(self._prefix + "off", why)
+            raise GateOffError(why) from None
+
+    def _connect(self, on_failure: ExitStack) -> Peers:
+        rank, world, token = self._rank, self._world, os.urandom(_TOKEN_BYTES)
+        host, listener = _listen(self._store, world)
+        with listener:
+            own = {"place": _place(), "address": [host, listener.getsockname()[1], token.hex()]}
+            self._store.set(f"{self._prefix}rank/{rank}", json.dumps(own))
+            if rank == 0:
+                self._assign_peers()
+            told = self._read(f"peers/{rank}", "rank 0 has not called the optimizer")
+            outgoing = {}
+            for other, (peer_host, port, peer_token) in told["dial"]:
+                link = socket.create_connection(
+                    (peer_host or _store_host(self._store), port), self._seconds_left
+                )
+                outgoing[other] = on_failure.enter_context(link)
+                link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                link.sendall(_HELLO.pack(bytes.fromhex(peer_token), rank))
+            expected = {told["previous"], *((rank - distance) % world for distance in distances(world))}
+            incoming = self._accept(listener, token, expected, on_failure)
+        return Peers(PeerLinks(outgoing, incoming), told["next"], told["previous"])
+
+    def _assign_peers(self) -> None:
+        world = self._world
+        ranks = [
+            self._read(f"rank/{rank}", f"rank {rank} has not called the optimizer") for rank in range(world)
+        ]
+        nodes = nodes_of([one["place"] for one in ranks])
+        for rank, (following, previous) in enumerate(neighbours_of_all(nodes)):
+            dialled = {following, *((rank + distance) % world for distance in distances(world))}
+            dial = [[other, ranks[other]["address"]] for other in sorted(dialled)]
+            told = {"next": following, "previous": previous, "dial": dial}
+            self._store.set(f"{self._prefix}peers/{rank}", json.dumps(told))
+
+    def _read(self, key: str, why_missing: str) -> Any:
+        pause = 0.001
+        while not self._store.check([self._prefix + key]):
+            self._spend(pause, why_missing)
+            time.sleep(pause)
+            pause = min(2 * pause, _LONGEST_POLL)
+        return json.loads(self._store.get(self._prefix + key))
+
+    def _accept(
+        self, listener: socket.socket, token: bytes, expected: set[int], on_failure: ExitStack
+    ) -> dict[int, socket.socket]:
+        incoming: dict[int, socket.socket] = {}
+        listener.settimeout(_LONGEST_POLL)
+        while missing := expected - incoming.keys():
+            try:
+                link, _ = listener.accept()
+            except socket.timeout:
+                self._spend(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+                continue
+            other = _greeted(link, token)
+            if other in missing:
+                incoming[other] = on_failure.enter_context(link)
+            else:
+                link.close()
+                self._spend(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+        return incoming
+
+    def _spend(self, seconds: float, why_late: str) -> None:
+        """Count time by its pauses, so that it stands still while the process is stopped."""
+        if self._store.check([self._prefix + "off"]):
+            raise GateOffError(self._store.get(self._prefix + "off").decode(errors="replace"))
+        self._seconds_left -= seconds
+        if self._seconds_left <= 0:
+            raise GateOffError(f"{why_late} within {_SECONDS:.0f} s of another rank")
+
+
+def _greeted(link: socket.socket, token: bytes) -> int:
+    """Return the rank that has dialled us, or -1 for anybody else: records are pickles."""
+    hello = b""
+    link.settimeout(_HELLO_SECONDS)
+    with suppress(OSError, struct.error):
+        while len(hello) < _HELLO.size and (more := link.recv(_HELLO.size - len(hello))):
+            hello += more
+        given, rank = _HELLO.unpack(hello)
+        if hmac.compare_digest(given, token):
+            return int(rank)
+    return -1
+
+
+def _listen(store: Any, world: int) -> tuple[str, socket.socket]:
+    """Return the host under which other ranks reach this one, and a listener. "" stands for the store's."""
+    for interface in filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")):
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
+            address = socket.inet_ntoa(answer[20:24])
+            return address, socket.create_server((address, 0))
+    master = _store_host(store)
+    family, _, _, _, target = socket.getaddrinfo(master, 9, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(target)  # this sends nothing, and only chooses the route
+        address = probe.getsockname()[0]
+    if address.startswith(("127.", "::1")):
+        # Debian gives a machine's own name a loopback address. Other machines find it by that name.
+        if master not in (address, "localhost"):
+            return master, socket.create_server(("", 0), family=family)
+        if os.environ.get("LOCAL_WORLD_SIZE", str(world)) != str(world):  # the others have its real name
+            return "", socket.create_server(("", 0), family=family)
+    return address, socket.create_server((address, 0), family=family)
+
+
+def _store_host(store: Any) -> str:
+    """Return a host that all ranks reach: that of the store, or without one this machine's name."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return str(getattr(store, "host", "") or os.environ.get("MASTER_ADDR") or socket.gethostname())
+
+
+def _place() -> tuple[int, int]:
+    """Return a number for this rank's machine, and one for its network namespace."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    return zlib.crc32(boot), Path("/proc/self/ns/net").stat().st_ino

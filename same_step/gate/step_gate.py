@@ -1,0 +1,112 @@
+"""The gate, at which a rank on another node gets a copy of each step's record."""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import struct
+import time
+from array import array
+from collections import deque
+from itertools import chain, repeat
+
+import torch.distributed as dist
+
+from ..journal import StepJournal, StepRecord
+from .links import GateOffError
+from .rendezvous import Peers, Rendezvous, distances
+
+PATIENCE_VARIABLE = "CWSNAP_SAME_STEP_GATE_S"
+_LEAST_PATIENCE, _MOST_PATIENCE, _PATIENCE_IN_STEPS = 10.0, 120.0, 10
+"""A job whose ranks don't all step stands still for that long, once. So it stays far below NCCL's timeout."""
+_VOTE = struct.Struct("<qqq")
+"""The step, the position of its optimizer, and the number that the sender has heard from all so far."""
+_PRIME = (1 << 53) - 111
+"""Fingerprints stay below this, so that every reader of JSON keeps them exact."""
+
+
+class StepGate:
+    """Invariant: no rank changes its weights for a step before every rank's record of it is on a second node,
+    unless its gate is off. A gate is off for good once the ranks have failed to meet.
+
+    Each rank sends its record to a rank on the next node.
+    """
+
+    def __init__(self) -> None:
+        rank, self.world = dist.get_rank(), dist.get_world_size()
+        self.own, self.mirrored = StepJournal(rank), StepJournal(rank)
+        self.off = ""
+        """Why the gate is off. Records then go only into the rank's own journal."""
+        self._peers: Peers | None = None
+        self._passed_at: deque[float] = deque(maxlen=4)
+        try:
+            self._peers = Rendezvous(rank, self.world).connect()
+            self.mirrored.rank = self._peers.previous
+        except Exception as error:
+            self.off = str(error) or repr(error)
+
+    def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:
+        """Mirror the record and wait for all ranks. Return `number` if all have passed the same, or 0.
+
+        :param optimizer: the position of the optimizer that steps, which must be the same on all ranks.
+        """
+        earlier = self.own.records[step - 1].fingerprints if step - 1 in self.own.records else ()
+        pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
+        record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
+        voted = self.mirror({step: record}, self._patience(), number, optimizer)
+        self._passed_at.append(time.monotonic())
+        return voted
+
+    def mirror(
+        self, records: dict[int, StepRecord], patience: float = math.inf, number: int = 0, optimizer: int = 0
+    ) -> int:
+        """Add records to the journal and to its copy, and vote as `pass_through` does. All ranks must call
+        this together.
+        """
+        for step, record in records.items():
+            self.own.add(step, record)
+        if self.off or self._peers is None:
+            return 0
+        links, following, previous = self._peers
+        try:
+            links.send(following, pickle.dumps(records))
+            for step, record in pickle.loads(links.receive(previous, patience)).items():  # noqa: S301
+                self.mirrored.add(step, record)
+            return self._vote(max(records), optimizer, number, patience)
+        except GateOffError as error:
+            self.turn_off(str(error))
+        except SystemExit:  # from a signal handler
+            links.dying, self.off = True, "the rank is exiting"
+            raise
+        except BaseException as error:
+            # After an interrupted exchange the ranks would take each other's messages for later ones.
+            self.turn_off(f"{type(error).__name__} was raised at the gate of rank {self.own.rank}")
+            raise
+        return 0
+
+    def turn_off(self, why: str) -> None:
+        self.off = self.off or why
+        if self._peers:
+            self._peers.links.turn_off(why)
+
+    def _vote(self, step: int, optimizer: int, number: int, patience: float) -> int:
+        """A dissemination barrier, of log2(ranks) rounds."""
+        assert self._peers
+        links, rank = self._peers.links, self.own.rank
+        for distance in distances(self.world):
+            other = (rank - distance) % self.world
+            links.send((rank + distance) % self.world, _VOTE.pack(step, optimizer, number))
+            its_step, its_optimizer, its_number = _VOTE.unpack(links.receive(other, patience))
+            if (its_step, its_optimizer) != (step, optimizer):
+                raise GateOffError(f"the ranks {other} and {rank} call different optimizers")
+            number = number if its_number == number else 0
+        return number
+
+    def _patience(self) -> float:
+        chosen = os.environ.get(PATIENCE_VARIABLE, "")
+        if chosen.isdecimal():
+            return float(chosen)
+        times = list(self._passed_at)
+        step = min((later - earlier for earlier, later in zip(times, times[1:])), default=0.0)
+        return min(max(_PATIENCE_IN_STEPS * step, _LEAST_PATIENCE), _MOST_PATIENCE)

@@ -1,0 +1,431 @@
+"""The tensors that a rank keeps besides its weights, whoever owns them: metrics, averages, caches.
+
+A replay skips regions, and so would lose what a region does to such a tensor. The watch finds only objects
+that the script or its models lead to. Here all tensors are known: the glue reports those that it makes, and a
+search of Python's heap finds the others. No tensor is kept alive.
+
+    written by an operator     its version changes
+    written through `.data`    the version of that alias changes
+    written in inference mode  it has no version, so its checksum is compared around each region
+    written by native code     a sample of it differs at a later gate; then it is compared around each region
+    replaced                   it is freed in a region, or it has fewer holders afterwards
+    made in a region           the search finds a tensor that nothing has reported, and it lasts
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import chain, compress
+from types import FrameType
+from typing import Any, NamedTuple
+
+import torch
+
+from . import devices, marks
+
+MOST_TENSORS = 100_000
+_MOST_ACTIVE = 1000
+_SAMPLED_AT_A_GATE, _SAMPLED_AT_ONCE = 16, 1024
+_SAMPLE_ELEMENTS = 1024
+_MOST_COMPARED, _MOST_COMPARED_BYTES = 256, 64 << 20
+_MOST_REPLACEMENTS = 16
+"""Each costs a search of the heap."""
+_LASTING_STEPS = 16
+"""A loader's thread makes tensors too, but its batches don't live so long."""
+_PLAIN_CLASSES = frozenset((torch.Tensor, torch.nn.Parameter))
+_JOURNALED_ROLES = ("buffer", "gradient")
+
+
+class KeptTensor(weakref.ref):  # type: ignore[type-arg]
+    """A reference to one tensor."""
+
+    __slots__ = ("has_version", "is_result", "key", "may_be_torchs", "reported", "sample", "since")
+    key: int
+    since: int
+    """The step in which it became known."""
+    has_version: bool
+    reported: bool
+    """Whether every run knows it from the same point on: not so if a later search has found it."""
+    is_result: bool
+    may_be_torchs: bool
+    """Whether a search has found it, and nobody has looked yet at who holds it."""
+    sample: tuple[int, int] | None
+    """How often the glue had written its storage at the last gate that sampled it, and the checksum."""
+
+    def tensor(self) -> Any:
+        found = self()
+        if found is not None:
+            found._fix_weakref()  # older versions of torch need that for a tensor which only C++ has held
+        return found
+
+
+class KeptReading(NamedTuple):
+    """The kept tensors before a region."""
+
+    versioned: list[KeptTensor]
+    versions: list[int | None]
+    compared: list[KeptTensor]
+    checksums: list[Any]
+    counted: list[KeptTensor]
+    holders: list[int]
+
+
+class Change(NamedTuple):
+    what: str
+    """Such as "changes a kept tensor of shape [3]"."""
+    of_weights: bool = False
+
+
+class KeptTensors:
+    """Follows the tensors that are neither parameters, optimizer state, buffers nor gradients."""
+
+    def __init__(self) -> None:
+        self.step = 1
+        self._known: dict[int, KeptTensor] = {}
+        self._active: dict[int, KeptTensor] = {}
+        """Those whose versions are compared around each region. Of the others only samples are."""
+        self._suspects: dict[int, KeptTensor] = {}
+        """Those that something has written without a version."""
+        self._to_sample: deque[KeptTensor] = deque()
+        self._found_late: dict[int, int] = {}
+        """For each tensor that only a later search has found, the step from which it counts as kept."""
+        self._aliases: list[Any] = []
+        self._change: Change | None = None
+        self._reading: KeptReading | None = None
+        self._in_optimizer = False
+        self._thread = threading.get_ident()
+        self._collecting = False
+        self._searched = False
+        self._replaced_in: set[int] = set()
+        """The steps in which a region has replaced a kept tensor."""
+        self.too_many = False
+        self.search_due = False
+        gc.callbacks.append(self._note_collection)
+
+    # --- getting to know tensors --------------------------------------------------------------
+
+    def add(
+        self, tensors: Iterable[Any], *, reported: bool = True, is_result: bool = False
+    ) -> list[KeptTensor]:
+        """Follow these tensors, and return the references to those that are new."""
+        added = []
+        for tensor in tensors:
+            if id(tensor) in self._known or type(tensor) not in _PLAIN_CLASSES or not marks.is_plain(tensor):
+                continue
+            kept = KeptTensor(tensor, self._note_freed)
+            kept.may_be_torchs = False
+            kept.key, kept.since, kept.sample = id(tensor), self.step, None
+            kept.has_version, kept.reported, kept.is_result = not tensor.is_inference(), reported, is_result
+            marks.storage_of(tensor).cw_kept = True
+            self._known[kept.key] = self._active[kept.key] = kept
+            added.append(kept)
+        return added
+
+    def forget(self, tensors: Iterable[Any]) -> None:
+        for key in map(id, tensors):
+            self._known.pop(key, None)
+            self._active.pop(key, None)
+            self._suspects.pop(key, None)
+            self._found_late.pop(key, None)
+        # No other reference to them may stay: `swap_tensors` refuses a tensor that has one.
+        self._to_sample.clear()
+
+    def let_go(self) -> None:
+        self._known, self._suspects, self._found_late, self._reading = {}, {}, {}, None
+        self._active = {}
+        self._to_sample.clear()
+
+    def search(self, own: Sequence[Any]) -> None:
+        """Find the tensors that nothing has reported.
+
+        :param own: the training's state, which is followed in other ways.
+        """
+        # What a search finds right after a new kind of call is that call's, and not a loader's.
+        kept_from = self.step if self.search_due else self.step + _LASTING_STEPS
+        is_first, self._searched, self.search_due = not self._searched, True, False
+        # Frozen objects are hidden. Only the first search looks at them, since it freezes the others too.
+        frozen = is_first and gc.get_freeze_count() > 0
+        if frozen:
+            gc.unfreeze()
+        tensors = _tensors_of_heap()
+        if frozen:
+            gc.freeze()
+        self.too_many = len(tensors) > MOST_TENSORS + len(own)
+        if self.too_many:
+            return
+        for key in map(id, own):
+            self._known.pop(key, None)
+            self._active.pop(key, None)
+        others = set(map(id, own))
+        added = self.add(
+            (one for one in tensors if id(one) not in others and _has_memory(one)), reported=is_first
+        )
+        for kept in added:
+            kept.may_be_torchs = True
+        self._take_samples(added)
+        if not is_first:
+            self._found_late.update((kept.key, kept_from) for kept in added)
+
+    # --- around a region ----------------------------------------------------------------------
+
+    def begin_region(
+        self, inputs: Sequence[Any] = (), *, optimizer: bool = False, backward: bool = False
+    ) -> None:
+        known = list(self._active.values())
+        # A backward pass frees its graph, which counts as a holder in newer versions of torch.
+        counted = [] if backward else [kept for kept in known if kept.may_be_torchs]
+        holders = _holders(counted)
+        versioned = [kept for kept in known if kept.has_version]
+        compared = list(self._suspects.values())
+        if torch.is_inference_mode_enabled():  # nothing else can write a tensor without a version
+            given = set(map(id, inputs))
+            compared += [kept for kept in known if not kept.has_version and kept.key not in given]
+        self._change, self._in_optimizer = None, optimizer
+        tensors = [kept.tensor() for kept in compared]
+        nbytes = sum(tensor.nbytes for tensor in tensors if _is_comparable(tensor))
+        if len(compared) > _MOST_COMPARED or nbytes > _MOST_COMPARED_BYTES:
+            self._change = Change("runs beside more tensors without a version than the hook can compare")
+            compared = []
+        self._reading = KeptReading(
+            versioned, _versions(versioned), compared, _checksums(compared), counted, holders
+        )
+
+    def end_region(self) -> Change | None:
+        """Return what the region has done to a kept tensor, if anything."""
+        reading, self._reading = self._reading, None
+        aliases, self._aliases = self._aliases, []
+        if reading is None:
+            return None
+        # A replaced tensor is not freed while the script has it too, say for its log.
+        for kept, old, new in zip(reading.counted, reading.holders, _holders(reading.counted)):
+            if 0 < new < old:
+                self._note_replaced(kept)
+        changed: list[KeptTensor] = []
+        for references, before, after in (
+            (reading.versioned, reading.versions, _versions(reading.versioned)),
+            (reading.compared, reading.checksums, _checksums(reading.compared)),
+        ):
+            if before != after:
+                rows = zip(references, before, after)
+                changed += [kept for kept, old, new in rows if _differ(old, new)]
+        for kept in changed:
+            tensor = kept.tensor()
+            if tensor is not None and kept.may_be_torchs and not _is_held_by_python(tensor):
+                self.forget([tensor])
+            elif tensor is not None:
+                kept.may_be_torchs = False
+                self._note_written(tensor)
+        for alias in aliases:
+            if alias._version:
+                self._note_written(alias)
+        return self._change
+
+    @contextmanager
+    def repeated_in_replay(self, guard: AbstractContextManager[None]) -> Iterator[None]:
+        """Let the body, a call within a region that a replay repeats, change kept tensors.
+
+        :param guard: takes the errors of our own code.
+        """
+        in_region = self._reading is not None and threading.get_ident() == self._thread
+        in_optimizer, change, paused = self._in_optimizer, None, None
+        if in_region:
+            with guard:
+                change = self.end_region()
+                self.begin_region()
+                paused, self._reading = self._reading, None
+        try:
+            yield
+        finally:
+            if in_region:
+                with guard:
+                    self._reading = paused
+                    self.end_region()  # only so that its writes explain later samples
+                    self.begin_region(optimizer=in_optimizer)
+                    self._change = change or self._change
+
+    def note_alias(self, tensor: Any, alias: Any) -> None:
+        """Note that a region has taken a tensor's `.data`, which has a version of its own."""
+        if self._reading is not None and not alias.is_inference():
+            storage = marks.storage_of(tensor)
+            is_state = getattr(storage, "cw_role", "") == "state"
+            if not self._in_optimizer if is_state else hasattr(storage, "cw_kept"):
+                self._aliases.append(alias)
+
+    def note_new_data(self, tensor: Any) -> None:
+        """Note an assignment to a tensor's `.data`."""
+        if kept := self._known.get(id(tensor)):
+            kept.sample = None
+            if self._reading is not None:
+                self._note_written(tensor)
+
+    def _note_written(self, tensor: Any) -> None:
+        note_write(tensor)
+        role = marks.role_of(tensor)
+        if role == "state" and not self._in_optimizer:
+            self._change = Change("changes the weights", of_weights=True)
+        elif role not in ("state", *_JOURNALED_ROLES) and self._change is None:
+            self._change = Change(f"changes a kept tensor of shape {list(tensor.shape)}")
+
+    def _note_freed(self, kept: KeptTensor) -> None:
+        if self._known.get(kept.key) is not kept:
+            return
+        del self._known[kept.key]
+        self._active.pop(kept.key, None)
+        self._suspects.pop(kept.key, None)
+        self._found_late.pop(kept.key, None)
+        in_region = (
+            self._reading is not None and not self._collecting and threading.get_ident() == self._thread
+        )
+        if in_region:
+            self._note_replaced(kept)
+
+    def _note_replaced(self, kept: KeptTensor) -> None:
+        # What has a sample has outlived a step, and is neither the training's state nor a large result.
+        if kept.sample is not None and not kept.is_result:
+            self._change = self._change or Change("replaces a kept tensor")
+            self._replaced_in.add(self.step)
+            self.search_due = True  # for its successor
+
+    def _note_collection(self, phase: str, _: Any) -> None:
+        self._collecting = phase == "start"
+
+    # --- at the gate --------------------------------------------------------------------------
+
+    def ban(self) -> str:
+        """Return why the kept tensors can't be followed, or ""."""
+        if self.too_many or len(self._known) > MOST_TENSORS:
+            return f"the script keeps more than {MOST_TENSORS} tensors"
+        return (
+            "regions replace kept tensors again and again"
+            if len(self._replaced_in) >= _MOST_REPLACEMENTS
+            else ""
+        )
+
+    def unexplained(self, *, of_all: bool = False) -> str:
+        """Compare some samples, or all. Return what has happened unseen in an earlier step, or ""."""
+        if of_all:
+            chosen = [kept for kept in list(self._known.values()) if kept.sample is not None]
+        else:
+            chosen = self._next_to_sample()
+        changed = self._take_samples(chosen)
+        self._suspects.update((kept.key, kept) for kept, _ in changed)
+        if changed:
+            return f"something writes a kept tensor of shape {changed[0][1]} without an operator of torch"
+        due = [key for key, step in list(self._found_late.items()) if step <= self.step]
+        made = [kept.tensor() for kept in map(self._known.get, due) if kept]
+        for key in due:
+            self._found_late.pop(key, None)
+        for tensor in filter(_is_comparable, made):
+            return f"a region or a thread has made a kept tensor of shape {list(tensor.shape)}"
+        return ""
+
+    def renew_samples(self) -> None:
+        """Call this after skipped steps, in which nothing was sampled."""
+        for kept in list(self._known.values()):
+            kept.sample = None
+            self._active[kept.key] = kept
+        self._take_samples(list(self._active.values()))
+
+    def lasting(self) -> list[Any]:
+        """Return the tensors that every run has alike after the same step."""
+        chosen = (kept for kept in list(self._known.values()) if kept.reported and kept.since < self.step)
+        return list(filter(_is_comparable, map(KeptTensor.tensor, chosen)))
+
+    def _next_to_sample(self) -> list[KeptTensor]:
+        """Return those that have just outlived a step, and a few others in turn."""
+        active = list(self._active.values())
+        new = [kept for kept in active if kept.since == self.step - 1]
+        if len(active) > _MOST_ACTIVE:
+            self._set_aside(active)
+        if not self._to_sample:
+            self._to_sample.extend(kept for kept in list(self._known.values()) if kept.since < self.step - 1)
+        return new + [self._to_sample.popleft() for _ in range(min(len(self._to_sample), _SAMPLED_AT_A_GATE))]
+
+    def _set_aside(self, active: Sequence[KeptTensor]) -> None:
+        """Leave tensors that were never written to their samples: a data set must not slow every region."""
+        for kept in active:
+            if kept.sample is not None and not kept.sample[0]:
+                self._active.pop(kept.key, None)
+
+    def _take_samples(self, chosen: Sequence[KeptTensor]) -> list[tuple[KeptTensor, list[int]]]:
+        """Renew the samples. Return the tensors that changed without a known write, and their shapes."""
+        if len(chosen) > _SAMPLED_AT_ONCE:
+            parts = (chosen[at : at + _SAMPLED_AT_ONCE] for at in range(0, len(chosen), _SAMPLED_AT_ONCE))
+            return [found for part in parts for found in self._take_samples(part)]
+        pairs = [(kept, kept.tensor()) for kept in chosen if kept.key not in self._suspects]
+        for kept, tensor in pairs:
+            if not _is_comparable(tensor):
+                kept.sample = None
+        pairs = [(kept, tensor) for kept, tensor in pairs if _is_comparable(tensor)]
+        changed = []
+        for (kept, tensor), data in zip(pairs, devices.samples([one for _, one in pairs], _SAMPLE_ELEMENTS)):
+            before = kept.sample
+            kept.sample = getattr(marks.storage_of(tensor), "cw_writes", 0), zlib.crc32(data)
+            if before is not None and before[0] == kept.sample[0] and before != kept.sample:
+                changed.append((kept, list(tensor.shape)))
+        return changed
+
+
+def note_write(tensor: Any) -> None:
+    """Note a write that the hook has seen, so that the next sample may differ."""
+    storage = marks.storage_of(tensor)
+    storage.cw_writes = getattr(storage, "cw_writes", 0) + 1
+
+
+def _tensors_of_heap() -> list[Any]:
+    """Return the plain tensors among all of Python's objects.
+
+    The three stages run without Python code, so no other thread runs while all objects are held. That would
+    break a tuple which the thread is still building (https://bugs.python.org/issue15108).
+    """
+    objects: list[Any] = []
+    collect: Iterator[Any] = filter(None, map(objects.extend, map(gc.get_objects, [None])))
+    select = compress(objects, map(_PLAIN_CLASSES.__contains__, map(type, objects)))
+    # The list holds itself, and would keep every object alive until the next collection.
+    release: Iterator[Any] = filter(None, map(list.clear, [objects]))
+    return list(chain(collect, select, release))
+
+
+def _is_held_by_python(tensor: Any) -> bool:
+    """torch's own scratch memory, such as DDP's buckets, has a Python object once a hook has seen it."""
+    return any(not isinstance(holder, FrameType) for holder in gc.get_referrers(tensor))
+
+
+def _has_memory(tensor: Any) -> bool:
+    """FSDP frees the storages of its gathered parameters between steps, and fills them in regions."""
+    return marks.is_plain(tensor) and marks.storage_of(tensor).nbytes() > 0
+
+
+def _is_comparable(tensor: Any) -> bool:
+    """Tell whether a tensor's bytes can be read, are this process's own, and are known to a replay."""
+    if tensor is None or not tensor.numel() or marks.level_of(tensor) or not _has_memory(tensor):
+        return False
+    storage = marks.storage_of(tensor)
+    if tensor.is_cpu:
+        return not (storage.is_shared() or (torch.cuda.is_initialized() and tensor.is_pinned()))
+    return bool(storage.resizable())  # other memory of a GPU is a library's, which may have unmapped it
+
+
+def _versions(references: Sequence[KeptTensor]) -> list[int | None]:
+    return [None if tensor is None else tensor._version for tensor in map(KeptTensor.tensor, references)]
+
+
+def _holders(references: Sequence[KeptTensor]) -> list[int]:
+    """Return the reference count of each tensor, or 0 if it is freed."""
+    return [0 if tensor is None else sys.getrefcount(tensor) for tensor in map(KeptTensor.tensor, references)]
+
+
+def _checksums(references: Sequence[KeptTensor]) -> list[Any]:
+    tensors = map(KeptTensor.tensor, references)
+    return [devices.checksum_of(tensor) if _is_comparable(tensor) else None for tensor in tensors]
+
+
+def _differ(old: Any, new: Any) -> bool:
+    return old is not None and new is not None and old != new
