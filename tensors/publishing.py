@@ -145,17 +145,20 @@ class VersionWriter:
         if len(set(versions)) > 1:
             what = f"together: the ranks publish the versions {sorted(set(versions))[:5]}"
             raise TensorMismatchError(what=what, fix="call publish on every rank, with the same version.")
+        self._version = version
+        published = None
         if base and all(written):
-            self._base = self._on_first(
+            published = self._on_first(
                 lambda: self._commit_patch(base, written, version, listing.result(), watch)
             )
-        self._version = version
-        if base and self._base and self._on_first(partial(self._withdraw_if_unsafe, base.id, self._base.id)):
-            self._base = None
-        if self._base is None:
+        if base and published and self._on_first(partial(self._withdraw_if_unsafe, base.id, published.id)):
+            published = None
+        if published is None:
             self._copy_pieces(pieces)
-            self._base = self._publish_keyframe(base)
-        return self._base.id
+            published = self._publish_keyframe(base)
+        # Only now: after a failure above, the next version must not patch one that may be unsafe.
+        self._base = published
+        return published.id
 
     def maintain(self) -> None:
         """Do what no replica waits for: delete old versions, and store a keyframe if one is due."""
