@@ -70,7 +70,7 @@ def open_own_folder(path: Path, *, create: bool) -> int:
             around = descriptor_path(folder)
             if create and not os.path.lexists(around / name):
                 with suppress(FileExistsError):
-                    (around / name).mkdir(0o700 if depth == len(path.parts) else 0o755)
+                    _make_folder(around, name, 0o700 if depth == len(path.parts) else 0o755)
             inner = _open_folder_in(around, name, path)
             os.close(folder)
             folder = inner
@@ -79,6 +79,18 @@ def open_own_folder(path: Path, *, create: bool) -> int:
         os.close(folder)
         raise
     return folder
+
+
+def _make_folder(around: Path, name: str, mode: int) -> None:
+    """Make a folder with exactly this mode: a strict umask must not keep the named readers from passing."""
+    (around / name).mkdir(mode)
+    made = os.open(around / name, _FOLDER_FLAGS | os.O_NOFOLLOW)
+    try:
+        # Whoever can write to the folder around may have put another in its place.
+        if not os.listdir(descriptor_path(made)) and os.fstat(made).st_uid == os.geteuid():
+            descriptor_path(made).chmod(mode)
+    finally:
+        os.close(made)
 
 
 def _open_folder_in(around: Path, name: str, path: Path) -> int:

@@ -46,6 +46,16 @@ def test_only_the_readers_that_were_named_can_read(follow, tmp_path):
         follow(folder, "no such group")
 
 
+def test_a_strict_umask_does_not_keep_the_readers_out(follow, tmp_path):
+    before = os.umask(0o077)
+    try:
+        follow(tmp_path / "new" / "served", "all")
+    finally:
+        os.umask(before)
+    assert stat.S_IMODE((tmp_path / "new").stat().st_mode) == 0o755
+    assert modes(tmp_path / "new" / "served") == [0o755, 0o644, 0o644]
+
+
 @pytest.mark.root
 @pytest.mark.parametrize("trap", ["owner", "writable", "link", "link above"])
 def test_root_uses_no_folder_that_another_user_controls(follow, tmp_path, trap):
