@@ -31,7 +31,12 @@ def recovery_text(operation: Mapping[str, Any]) -> str:
         least = "" if recovery["death_timed_by"] == "lease" else "at least "
         parts.append(f"down for {least}{_span(outage)}")
     if (redone := recovery["redone_seconds"]) is not None:
-        parts.append(f"{redone_text(redone, recovery['redone_steps'])} of work lost")
+        work = redone_text(redone, recovery["redone_steps"])
+        # A summary that an older release has put into the store lacks the field.
+        if skipped := recovery.get("skipped_steps"):
+            parts.append(f"{skipped} steps skipped, and {work} computed while catching up")
+        else:
+            parts.append(f"{work} of work lost")
     return "; ".join(filter(None, [*parts, f"from {operation['snapshot']}"]))
 
 

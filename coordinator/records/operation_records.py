@@ -317,5 +317,6 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> d
             phases = result["phase_seconds"]
             outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
         copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
-        found["recovery"] = {"outage_seconds": outage, **copied}
+        skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
+        found["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied}
     return found
