@@ -17,7 +17,7 @@ from .step_log import StepLog
 from .waiting import await_if_peer_lost
 
 
-class _Call:
+class _OperatorCall:
     """One call of an operator. It remembers its outcome, so that an error of the hook's never repeats it."""
 
     def __init__(self, operator: Any, args: Any, keywords: Any) -> None:
@@ -61,7 +61,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
             return NotImplemented  # a DTensor, or a collective's result, comes back as plain tensors
-        call = _Call(operator, args, kwargs or {})
+        call = _OperatorCall(operator, args, kwargs or {})
         if self._log.ban:
             return operator(*args, **call.keywords)
         with self._log.guard:
@@ -78,12 +78,12 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             await_if_peer_lost(call.error)
         return call.outcome()
 
-    def _note_kept(self, call: _Call, result: Any) -> None:
+    def _note_kept(self, call: _OperatorCall, result: Any) -> None:
         for tensor in call.written():
             note_write(tensor)
         self._kept.add(marks.tensors_in(result))
 
-    def _follow(self, call: _Call) -> Any:
+    def _follow(self, call: _OperatorCall) -> Any:
         log, operator = self._log, call.operator
         inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)

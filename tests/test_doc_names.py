@@ -16,7 +16,10 @@ FOLDERS = (
     *("lab", "same_step", "scripts", "snapshot", "storage", "tensors", "tests"),
     *(folder.name for folder in PROJECT.glob("*_c")),
 )
-FOREIGN = {"train.py", "cuda.h", "nvml.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"}
+FOREIGN = {
+    *("train.py", "cuda.h", "nvml.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"),
+    *("llm.c", "run_clm.py", "run_clm_no_trainer.py", "train_unconditional.py"),
+}
 """Files of the user, of other projects, and of an export."""
 
 _FENCED = re.compile(r"(?ms)^```.*?^```")

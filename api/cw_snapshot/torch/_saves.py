@@ -24,7 +24,7 @@ from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
 from cw_snapshot.torch._failures import wait_before_exit
 from cw_snapshot.torch._staging import Staging, tensor_of
 from cw_snapshot.torch._torch_versions import NEWEST, OLDEST
-from cw_snapshot.torch._turns import Turn, Turns
+from cw_snapshot.torch._turns import Turn, TurnQueue
 from cw_snapshot.torch._values import checked_local_tensor, decode_value, encode_value
 
 _Build = Callable[[Mapping[str, ByteArray]], Any]
@@ -57,7 +57,7 @@ class Saves:
 
     def __init__(self) -> None:
         self.staging = Staging()
-        self.turns = Turns()
+        self.turns = TurnQueue()
         self.skipped_calls: Counter[str] = Counter()
         """By name: see `SaveIdentity`."""
         self._last_labels: dict[str, str | None] = {}

@@ -23,7 +23,7 @@ _HOLDERS_OF_LOCKS = {
 class Turn:
     """A save's right to run. It belongs to the calling thread until `hand_over`."""
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, turns: TurnQueue) -> None:
         self._turns = turns
         self.caller: int | None = threading.get_ident()
         self.interrupts = False
@@ -44,7 +44,7 @@ class Turn:
         self.end()
 
 
-class Turns:
+class TurnQueue:
     """Gives out the turns of one process."""
 
     def __init__(self) -> None:
