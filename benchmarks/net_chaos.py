@@ -42,7 +42,7 @@ RECOVERY = 1.0
 
 def build(folder: Path) -> Path:
     """The program that sends and checks."""
-    options = ("-O1", f"-I{SOURCES / 'nccl_net_c'}", "-ldl", "-lpthread")
+    options = ("-O1", f"-I{SOURCES / 'native/nccl_net'}", "-ldl", "-lpthread")
     return compile_cc([SOURCES / "tests/nccl_net_c/traffic.cc"], folder / "traffic", *options)
 
 

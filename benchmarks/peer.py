@@ -2,7 +2,7 @@
 
 It dumps the same jobs, with images on a tmpfs, without our page mask and plugin. The
 preloaded library is passive without a journal; it only lets criu 4.1 read sockets on kernels that
-it does not know (criu_cow_c/dump_fixes/criu_compat.c).
+it does not know (native/criu_cow/dump_fixes/criu_compat.c).
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class Proxy:
         (folder / "libibverbs.so").symlink_to(verbs)  # NCCL tries this name first
         (folder / "0000:01:00.0").mkdir()
         (folder / "device").symlink_to("0000:01:00.0")
-        options += (f"-I{JOBS.parents[1] / 'nccl_net_c'}", "-rdynamic", "-pthread", *["-DWATCH"] * watch)
+        options += (f"-I{JOBS.parents[1] / 'native/nccl_net'}", "-rdynamic", "-pthread", *["-DWATCH"] * watch)
         self._program = compile_cc([JOBS / "net_proxy.cc"], folder / "proxy", *options, str(verbs), "-ldl")
 
     def run(

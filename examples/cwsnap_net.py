@@ -1,6 +1,6 @@
 """NCCL's view of a net plugin, for Python: load one, connect, send and receive memory. No GPU, no NCCL.
 
-The tables and their versions are described in nccl_net_c/abi.h.
+The tables and their versions are described in native/nccl_net/abi.h.
 """
 
 from __future__ import annotations

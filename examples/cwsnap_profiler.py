@@ -1,6 +1,6 @@
 """NCCL's view of a profiler plugin, for Python: the events of a collective, in NCCL's order. No GPU, no NCCL.
 
-The table and the events are described in nccl_net_c/profiler/events.h.
+The table and the events are described in native/nccl_net/profiler/events.h.
 """
 
 from __future__ import annotations

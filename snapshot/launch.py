@@ -249,7 +249,7 @@ def start_restorer(
         opened.callback(os.close, folder_fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         images_fd = passed(folder_fd)
         preload: Path | str | None = None
-        if ARM:  # criu_cow_c/base/sve.h
+        if ARM:  # native/criu_cow/base/sve.h
             preload = remap_library()
         if steps is not None:
             preload = remap_library()

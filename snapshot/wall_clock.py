@@ -28,7 +28,7 @@ def parse_names(text: str) -> str:
 
 
 def is_named(path: str, names: Iterable[str]) -> bool:
-    """Return whether one of the names means this file, by the rule of criu_cow_c/clock/callers.c."""
+    """Return whether one of the names means this file, by the rule of native/criu_cow/clock/callers.c."""
     file = PurePosixPath(path)
     return any(
         file.name.startswith((name, f"lib{name}")) or file.parent.name == name for name in names if name

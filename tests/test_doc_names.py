@@ -12,10 +12,11 @@ import pytest
 
 PROJECT = Path(__file__).parents[1]
 FOLDERS = (
-    *("benchmarks", "cli", "coordinator", "deploy", "docs", "errors", "examples"),
-    *("lab", "same_step", "scripts", "snapshot", "storage", "tensors", "tests"),
-    *(folder.name for folder in PROJECT.glob("*_c")),
+    *("benchmarks", "coordinator", "cuda_ckpt_c", "deploy", "docs", "examples"),
+    *("native", "scripts", "snapshot", "src", "storage", "tests"),
 )
+FIRST_PARTS = (*FOLDERS, "cli", "errors", "lab", "same_step", "tensors")
+"""With which a name of ours begins. The folders of src/cw_snapshot are named without that prefix."""
 FOREIGN = {
     *("train.py", "cuda.h", "nvml.h", "criu/seize.c", "criu/cr-dump.c", "RESTORE.md"),
     *("llm.c", "run_clm.py", "run_clm_no_trainer.py", "train_unconditional.py"),
@@ -52,7 +53,7 @@ def is_stale(word: str) -> bool:
     if word in FOREIGN or word.startswith("/"):
         return False
     if re.search(r"[\w*]\.(py|c|cc|h|proto|md)$", word) or pattern.startswith(
-        tuple(f"{f}/" for f in FOLDERS)
+        tuple(f"{f}/" for f in FIRST_PARTS)
     ):
         return not matching(paths(), f"*/{pattern}")
     if re.fullmatch(r"benchmarks\.[a-z_]+", word):
@@ -98,6 +99,6 @@ def test_source_files_name_only_pages_and_native_files_that_exist() -> None:
         for path in paths()
         if path.endswith((".py", ".c", ".cc", ".h")) and not path.startswith("/tests/")
     ]
-    named = re.compile(r"(?<![\w/])(?:docs|\w+_c)/[\w/-]+\.(?:md|cc?|h)\b")
+    named = re.compile(r"(?<![\w/])(?:docs|native|\w+_c)/[\w/-]+\.(?:md|cc?|h)\b")
     found = {(path, name) for path in sources for name in named.findall((PROJECT / path[1:]).read_text())}
     assert [(path, name) for path, name in sorted(found) if not (PROJECT / name).exists()] == []

@@ -3,22 +3,35 @@
 from __future__ import annotations
 
 import re
-import tomllib
+import subprocess
 from collections import Counter
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[1]
-PACKAGES = tomllib.loads((PROJECT / "pyproject.toml").read_text())["tool"]["scikit-build"]["wheel"][
-    "packages"
-]
-MODULES = [path for folder in PACKAGES.values() for path in (PROJECT / folder).rglob("*.py")]
+PACKAGE = PROJECT / "src/cw_snapshot"
+LINKED = ("coordinator", "snapshot", "storage")
+MODULES = [path for folder in ("src", *LINKED) for path in (PROJECT / folder).rglob("*.py")]
 MOST_MODULES = 20
 
 
+def test_the_top_level_has_thirteen_folders() -> None:
+    listed = subprocess.check_output(["git", "-C", PROJECT, "ls-files"], text=True).splitlines()
+    folders = {name.partition("/")[0] for name in listed if "/" in name and not name.startswith(".")}
+    assert folders == {
+        *(*LINKED, "cuda_ckpt_c", "src", "native"),
+        *("tests", "benchmarks", "docs", "examples", "deploy", "packaging", "scripts"),
+    }
+
+
+def test_the_package_links_to_the_folders_at_the_top() -> None:
+    assert [(PACKAGE / name).resolve() for name in LINKED] == [(PROJECT / name).resolve() for name in LINKED]
+
+
 def test_no_folder_but_cli_holds_too_many_modules() -> None:
-    native = [path for pattern in ("*_c/**/*.c", "*_c/**/*.cc") for path in PROJECT.glob(pattern)]
+    folders = (PROJECT / "native", PROJECT / "cuda_ckpt_c")
+    native = [path for folder in folders for path in folder.rglob("*") if path.suffix in (".c", ".cc")]
     counts = Counter(path.parent for path in (*MODULES, *native) if path.name != "__init__.py")
-    assert [folder for folder, count in counts.items() if count > MOST_MODULES] == [PROJECT / "cli"]
+    assert [folder for folder, count in counts.items() if count > MOST_MODULES] == [PACKAGE / "cli"]
 
 
 def test_no_class_name_exists_twice() -> None:
@@ -28,9 +41,3 @@ def test_no_class_name_exists_twice() -> None:
 
 def test_every_folder_says_what_it_holds() -> None:
     assert [path for path in MODULES if path.name == "__init__.py" and '"""' not in path.read_text()] == []
-
-
-def test_editors_and_mypy_find_every_module() -> None:
-    for package, folder in PACKAGES.items():
-        for path in (PROJECT / folder).rglob("*.py"):
-            assert (PROJECT / ".mypy" / package / path.relative_to(PROJECT / folder)).samefile(path)

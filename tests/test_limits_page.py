@@ -52,8 +52,8 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "hosts in a list": [host_lists.MAX_HOSTS],
         "labels of a job": [local.MAX_LABELS],
         "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
-        "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],
-        "ranks that `run` starts on a node": [in_c("criu_cow_c/tools/ranks.c", "MAX_RANKS")],
+        "groups of a job": [in_c("native/criu_cow/init/init_options.h", "MAX_GROUPS")],
+        "ranks that `run` starts on a node": [in_c("native/criu_cow/tools/ranks.c", "MAX_RANKS")],
         "size of a snapshot's commit": [MAX_COMMIT_SIZE],
         "size of a document in the cluster's store": [MAX_DOCUMENT_BYTES],
         "containers of a job": [request._MAX_TREES],
@@ -62,7 +62,9 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "size of a user's request": [user_limits.LARGEST_REQUEST],
         "size of cw-standby's request": [request.MAX_MESSAGE_BYTES],
         "time for a request": [connections.REQUEST_SECONDS],
-        "time that a killed container waits for an agent": [in_c("standby_c/standby.c", "RESTART_SECONDS")],
+        "time that a killed container waits for an agent": [
+            in_c("native/standby/standby.c", "RESTART_SECONDS")
+        ],
         "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
         "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
         "operations of an owner on a node": [calls.EACH, calls.TOTAL],
@@ -73,7 +75,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "clients without a key on one port": [acceptor.MAX_CLIENTS],
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
         "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
-        "handshakes at the net plugin's port": [in_c("nccl_net_c/acceptor.cc", "kMaxHandshakes")],
+        "handshakes at the net plugin's port": [in_c("native/nccl_net/acceptor.cc", "kMaxHandshakes")],
         "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
         "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
         "buffers of one take, with its [page workers](../internals/page-workers.md)": [
@@ -82,7 +84,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         ],
         "trees that share new data in a take": [GROUP_SIZE],
         "small files that are published with weights": [
-            in_c("api/cw_snapshot/torch/_publisher.py", "MAX_FILES_SIZE") << 20
+            in_c("src/cw_snapshot/torch/_publisher.py", "MAX_FILES_SIZE") << 20
         ],
         "other entries' manifests beside which `keep_last` frees space at once": [
             OTHER_MANIFESTS,

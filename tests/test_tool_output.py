@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[1] / "src/cw_snapshot"
 
 
 def test_no_output_is_decoded_strictly() -> None:

@@ -5,8 +5,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "../../storage_c/cipher.h"
-#include "../../storage_c/entry.h"
+#include "../../native/storage/cipher.h"
+#include "../../native/storage/entry.h"
 
 /* Of libcwstorage.so */
 void *cw_encoder_new(void);

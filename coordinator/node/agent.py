@@ -322,7 +322,7 @@ class Agent:
     def notice(self, request: wire.JobQuery) -> wire.Nothing:
         standby = self._store(request.tree).find(request.job).record.standby
         if standby and (pid := pid_of(standby)):
-            os.kill(pid, signal.SIGPWR)  # standby_c/standby.c
+            os.kill(pid, signal.SIGPWR)  # native/standby/standby.c
         return wire.Nothing()
 
     def ask(self, request: wire.Question) -> wire.Reply:

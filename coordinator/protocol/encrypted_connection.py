@@ -4,7 +4,7 @@ Not TLS: a node's certificate can't authenticate a client, and Python's ssl modu
 for every 16 KiB. The key is new for each migration and comes from the coordinator over mutual TLS.
 
 The cipher is that of the package `cryptography`, which releases the lock. It brings a recent OpenSSL, whose
-AES-GCM uses vector instructions: three times as fast as OpenSSL 3.0, which storage_c may find on a node.
+AES-GCM uses vector instructions: three times as fast as OpenSSL 3.0, which native/storage may find on a node.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.wall_clock import parse_names
 
 MAX_MESSAGE_BYTES = 16384
 """The size in bytes of the largest message between a cw-standby and the agent. It must match
-standby_c/standby.h.
+native/standby/standby.h.
 """
 _HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")

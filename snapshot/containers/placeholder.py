@@ -16,5 +16,5 @@ class Placeholder:
     starttime: int
     tether: int = -1
     """The number of the descriptor by which the process that waits in the container is connected to the
-    restored job's cw-init (criu_cow_c/init/init_container.h); -1 if it has none.
+    restored job's cw-init (native/criu_cow/init/init_container.h); -1 if it has none.
     """

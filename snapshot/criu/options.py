@@ -29,8 +29,8 @@ pause.
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
-    """Return the environment for a criu that dumps. It tells our library in criu (criu_cow_c/dump/plugin.c)
-    the numbers of the inherited descriptors below.
+    """Return the environment for a criu that dumps. It tells our library in criu
+    (native/criu_cow/dump/plugin.c) the numbers of the inherited descriptors below.
 
     :param journal: the file in which we tell the library which shadows to make.
     :param flags: a file with the VmFlags (as in /proc/PID/smaps) of the job's memory mappings.

@@ -3,7 +3,7 @@ parent has exited.
 
 criu can dump only the descendants of one process. So our library in criu presents the orphans as children of
 the tree's root process, and criu's own images record them that way. Our libraries in criu read orphans.img to
-know which processes those are (criu_cow_c/base/orphans.h).
+know which processes those are (native/criu_cow/base/orphans.h).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Handling children that are forked after CUDA has started, such as a data loader's workers.
 
 criu can't dump the GPU device files and mappings that they inherit, so our preloaded libcwnccl.so makes them
-release those (nccl_ckpt_c/forks.cc). A take waits for children that are still doing so, and tells the user
-what to do about a child that keeps them.
+release those (native/nccl_ckpt/forks.cc). A take waits for children that are still doing so, and tells the
+user what to do about a child that keeps them.
 """
 
 from __future__ import annotations

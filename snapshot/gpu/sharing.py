@@ -28,7 +28,7 @@ that name.
 
 
 class SharingKind(IntEnum):
-    """The kinds of objects in the table, numbered as in nccl_ckpt_c/driver/sharing_table.h."""
+    """The kinds of objects in the table, numbered as in native/nccl_ckpt/driver/sharing_table.h."""
 
     IMPORTED = 1
     EXPORTED = 2

@@ -169,8 +169,8 @@ def clear_death_signal(folder: Path) -> None:
 def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
     """Edit the threads' images so that they restart the system call that the take interrupted.
 
-    Our plugin in criu has done the same to the live threads (criu_cow_c/base/rewind.h). x86_64 only, where
-    the `syscall` instruction has two bytes.
+    Our plugin in criu has done the same to the live threads (native/criu_cow/base/rewind.h). x86_64 only,
+    where the `syscall` instruction has two bytes.
     """
     for tid in tids:
         path = folder / f"core-{tid}.img"

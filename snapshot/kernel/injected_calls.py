@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.native import program
 
 _ARGUMENTS, _WORDS = 5, struct.Struct("=16Q")
-"""The format of a request to our program that injects system calls (criu_cow_c/tools/inject_calls.c): the
-number of a call's arguments, and the 128 bytes that its pointer argument points to.
+"""The format of a request to our program that injects system calls (native/criu_cow/tools/inject_calls.c):
+the number of a call's arguments, and the 128 bytes that its pointer argument points to.
 """
 
 

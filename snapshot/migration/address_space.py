@@ -30,7 +30,7 @@ _FEWEST_BATCHES = 64
 
 
 class _Gathered(ctypes.Structure):
-    """`struct cw_gathered` of storage_c/gather.c."""
+    """`struct cw_gathered` of native/storage/gather.c."""
 
     _fields_ = (("pages", ctypes.c_uint64), ("runs", ctypes.c_uint64), ("unreadable", ctypes.c_uint64))
 

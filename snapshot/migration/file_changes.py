@@ -1,7 +1,8 @@
 """The files and sockets that a migration's target creates before the commit, and how they are kept or undone.
 
 The source may share the file system, and may resume at any moment. So criu binds each unix socket in a folder
-beside its path (criu_cow_c/restore/staged_bind.c), and the socket is renamed to its path after the commit.
+beside its path (native/criu_cow/restore/staged_bind.c), and the socket is renamed to its path after the
+commit.
 """
 
 from __future__ import annotations

@@ -112,5 +112,5 @@ class PausedPeer:
                 if self._stopped:
                     with suppress(subprocess.TimeoutExpired):
                         rewinder.wait((self._limits.stop * self._limits.stop_tries).total_seconds())
-                rewinder.kill()  # harmless at any instant (criu_cow_c/base/rewind.h)
+                rewinder.kill()  # harmless at any instant (native/criu_cow/base/rewind.h)
             self._rewinder = None

@@ -1,5 +1,5 @@
-"""Preflight check for Multipath TCP sockets that criu can't dump as plain TCP. criu_cow_c/dump_fixes/mptcp.h
-says which ones it can, and why.
+"""Preflight check for Multipath TCP sockets that criu can't dump as plain TCP.
+native/criu_cow/dump_fixes/mptcp.h says which ones it can, and why.
 """
 
 from __future__ import annotations

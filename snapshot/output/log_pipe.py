@@ -38,7 +38,7 @@ class LogPipe:
 
 def of_root(pid: int) -> LogPipe | None:
     """Return the output pipe and log file of the tree whose root process is `pid`; None unless that process's
-    parent is a cw-init that copies its output to a log (criu_cow_c/init/init_log.h).
+    parent is a cw-init that copies its output to a log (native/criu_cow/init/init_log.h).
 
     Any process can name itself cw-init, so the parent must also run as root and outside containers.
     """

@@ -1,5 +1,5 @@
 """Reading a job's log that has reached its size limit, so that cw-init repeatedly cuts older output out of it
-(criu_cow_c/init/init_log.c).
+(native/criu_cow/init/init_log.c).
 
 Two words are used here. An *offset* counts all bytes of output, including dropped ones, so a reader's offset
 stays valid after the next cut. A *position* is a place in the file as it is now.

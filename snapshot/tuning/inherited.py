@@ -2,7 +2,7 @@
 affinity. User ids, environment and descriptors are handled elsewhere.
 
 A job that an agent starts is the agent's descendant, but must get these settings from the user's command that
-asked for the start. cw-init sets them (criu_cow_c/init/init_identity.c).
+asked for the start. cw-init sets them (native/criu_cow/init/init_identity.c).
 """
 
 from __future__ import annotations

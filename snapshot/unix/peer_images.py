@@ -1,8 +1,8 @@
 """Fills in the peer of each unix socket in criu's images, after the dump.
 
 Our library in criu hides the peers from criu, and records them in a file
-(criu_cow_c/dump_fixes/unix_peers.c). A connection to a process outside the job stays as criu saw it: closed
-by the other end, and holding the data that the job had not read yet.
+(native/criu_cow/dump_fixes/unix_peers.c). A connection to a process outside the job stays as criu saw it:
+closed by the other end, and holding the data that the job had not read yet.
 """
 
 from __future__ import annotations

@@ -58,7 +58,9 @@ class PackCipher:
         self.overhead = TAG_SIZE if salt else 0
         """Bytes that encryption adds to each chunk and to the footer."""
         self.secret = derive_key(master, salt, "pack") + salt if master and salt else None
-        """The pack's key followed by its salt, for storage_c/cipher.c. None if the pack is not encrypted."""
+        """The pack's key followed by its salt, for native/storage/cipher.c. None if the pack is not
+        encrypted.
+        """
         self._cipher = AESGCM(self.secret[:KEY_SIZE]) if self.secret else None
 
     def encrypt(self, part: Bytes, offset: int, target: memoryview) -> None:

@@ -1,4 +1,4 @@
-"""Content-defined chunking: the rules by which storage_c/cut.c finds where chunks begin and end.
+"""Content-defined chunking: the rules by which native/storage/cut.c finds where chunks begin and end.
 
 A chunk is a run of consecutive pages, none of which is all zero. It ends
 

@@ -1,4 +1,4 @@
-"""Compressing chunks. storage_c/encode.c chooses a codec for each, and records it in one byte.
+"""Compressing chunks. native/storage/encode.c chooses a codec for each, and records it in one byte.
 
 Tensors are stored as byte planes: the n-th bytes of all numbers lie together, as plane n. The floating-point
 numbers of a tensor have similar exponents and random fractions. While these bytes are interleaved, a
@@ -34,7 +34,7 @@ _encode.restype = ctypes.c_bool
 _encode.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_int]
 
 _EFFORTS = (CompressionEffort.LEAST, CompressionEffort.USUAL, CompressionEffort.MOST)
-"""In the order of `enum effort` in storage_c/encode.c."""
+"""In the order of `enum effort` in native/storage/encode.c."""
 
 
 class Compressor:

@@ -1,4 +1,4 @@
-"""Loading libcwstorage.so (storage_c/), which does the per-chunk work that is too slow in Python."""
+"""Loading libcwstorage.so (native/storage/), which does the per-chunk work that is too slow in Python."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Decrypting, decompressing, verifying and delivering many chunks in one native call (storage_c/decode.c),
-which does not hold the GIL.
+"""Decrypting, decompressing, verifying and delivering many chunks in one native call
+(native/storage/decode.c), which does not hold the GIL.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cw_snapshot.storage.read.read_plan import ChunkTable
 
 
 class _NativeFrames(ctypes.Structure):
-    """`struct cw_frames` of storage_c/decode.c."""
+    """`struct cw_frames` of native/storage/decode.c."""
 
     _fields_ = (
         ("data", ctypes.c_void_p),

@@ -1,4 +1,4 @@
-"""Writing verified chunks to their destinations, in native code (storage_c/deliver.c)."""
+"""Writing verified chunks to their destinations, in native code (native/storage/deliver.c)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cw_snapshot.storage.read.read_plan import ChunkPlaces, ChunkTable
 
 
 class NativeDelivery(ctypes.Structure):
-    """The state of one native call's writes: `struct cw_delivery` of storage_c/deliver.h."""
+    """The state of one native call's writes: `struct cw_delivery` of native/storage/deliver.h."""
 
     _fields_ = (
         ("plan", ctypes.c_void_p),

@@ -61,7 +61,7 @@ class Chunker:
         self._carry = page_buffer(params.maximum)
         sizes = params.average_for(nbytes) // PAGE_SIZE, params.maximum // PAGE_SIZE
         self._state = (ctypes.c_uint64 * 6)(params.seed, *sizes, 0, 0, self._carry.ctypes.data)
-        """`struct cw_chunker` of storage_c/cut.c."""
+        """`struct cw_chunker` of native/storage/cut.c."""
 
     def cut(self, buffer: BatchBuffer, runs: Sequence[Run], *, last: bool) -> tuple[bytes, Frames]:
         """Divide the pages `runs`, which were read into `buffer`. Return the chunks and runs of zero pages as

@@ -20,8 +20,8 @@ _add_ids.argtypes = (ctypes.c_void_p, _SIZE, ctypes.c_void_p, _SIZE, _SIZE, ctyp
 class ClaimedChunks:
     """A `ChunkBroker` that gives each chunk to the first caller that asks for it. Thread-safe.
 
-    It is an array of the ids and a hash table of their positions (storage_c/id_set.c): 40 to 48 bytes for
-    each chunk, and no work under the GIL.
+    It is an array of the ids and a hash table of their positions (native/storage/id_set.c): 40 to 48 bytes
+    for each chunk, and no work under the GIL.
     """
 
     def __init__(self) -> None:

@@ -6,8 +6,8 @@
                       compress those, and encrypt them into the stream's open pack, in the order read
     uploader threads  hash and store full packs
 
-Each step is one call without the GIL for a whole batch (storage_c/). A source that must be read in order is
-read by the caller's thread. The result is plain data, from which `writer.py` makes the index and the
+Each step is one call without the GIL for a whole batch (native/storage/). A source that must be read in order
+is read by the caller's thread. The result is plain data, from which `writer.py` makes the index and the
 manifest.
 """
 

@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_schema_is_in_the_docs() -> None:
-    sources = "\n".join(path.read_text() for path in (ROOT / "cli").glob("*.py"))
+    sources = "\n".join(path.read_text() for path in (ROOT / "src/cw_snapshot/cli").glob("*.py"))
     names = set(re.findall(r'emit\(\s*"([a-z-]+)"', sources)) | {"restore"}
     documented = (ROOT / "docs/reference/json.md").read_text()
     described = set(re.findall(r"`([a-z-]+)`", documented))

@@ -10,7 +10,7 @@ from cw_snapshot.snapshot.native import native_dir
 from tests.build import WARNINGS, compile_c
 from tests.shared import shared
 
-SOURCES = Path(__file__).parents[2] / "criu_cow_c"
+SOURCES = Path(__file__).parents[2] / "native/criu_cow"
 HERE = Path(__file__).parent
 MASK = ("dump/mask_scan.c", "dump/mask_read.c", "dump/mask_ranges.c", "dump/old_kernel.c", "base/env.c")
 LARGE_FILES = ("-D_FILE_OFFSET_BITS=64",)

@@ -1,4 +1,4 @@
-/* Payloads through a net plugin, by version 11 of its table (nccl_net_c/abi.h). */
+/* Payloads through a net plugin, by version 11 of its table (native/nccl_net/abi.h). */
 #include "inside.h"
 
 #include <dlfcn.h>

@@ -25,7 +25,7 @@ from tests.open_files import open_files
 from tests.shared import shared
 
 HERE = Path(__file__).parent
-SOURCES = HERE.parents[1] / "nccl_ckpt_c"
+SOURCES = HERE.parents[1] / "native/nccl_ckpt"
 PATIENCE = 60
 LONG_MS = 600_000
 

@@ -1,5 +1,5 @@
 """Sits on the one TCP lane of an RDMA connection, and spoils the slow path's messages (`Notice` in
-nccl_net_c/rdma/protocol.h). Both ends are real, so the nonsense names paths and trials that exist."""
+native/nccl_net/rdma/protocol.h). Both ends are real, so the nonsense names paths and trials that exist."""
 
 from __future__ import annotations
 

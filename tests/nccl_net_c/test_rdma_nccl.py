@@ -62,7 +62,7 @@ def topology() -> str:
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     libraries = real_nccl.libraries()
-    options = (f"-I{HERE.parents[1] / 'nccl_net_c'}", f"-I{fake_nccl.HERE}", "-O1", "-rdynamic", "-ldl")
+    options = (f"-I{HERE.parents[1] / 'native/nccl_net'}", f"-I{fake_nccl.HERE}", "-O1", "-rdynamic", "-ldl")
     options += (*map(str, libraries), f"-Wl,-rpath,{libraries[0].parent}")
     return compile_cc([HERE / "nccl_rank.cc"], tmp_path_factory.mktemp("nccl") / "nccl_rank", *options)
 

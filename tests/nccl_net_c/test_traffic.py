@@ -18,7 +18,7 @@ from tests.nccl_net_c.rdma_faults import TrafficEndedError, storm, stream
 from tests.shared import shared
 
 HERE = Path(__file__).parent
-SOURCES = HERE.parents[1] / "nccl_net_c"
+SOURCES = HERE.parents[1] / "native/nccl_net"
 MEMORY = ("-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 RACES = ("-O1", "-fsanitize=thread")
 

@@ -1,7 +1,7 @@
 // Compiles only if the plugin's own declarations agree with rdma-core's header.
 #include <infiniband/verbs.h>
 
-#include "../../nccl_net_c/rdma/verbs.h"
+#include "../../native/nccl_net/rdma/verbs.h"
 
 using namespace cwsnap::verbs;
 

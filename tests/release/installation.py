@@ -23,7 +23,7 @@ from tests.prefork import forked
 TODAY = Path(sys.executable)
 _ROOT = Path(__file__).parents[2]
 _SITE = Path(sysconfig.get_path("platlib"))
-_PARTS = ("cli", "coordinator", "errors", "lab", "same_step", "snapshot", "storage", "tensors")
+_TOP_LEVEL_PARTS = ("cli", "coordinator", "errors", "lab", "same_step", "snapshot", "storage", "tensors")
 
 
 def output_of(*words: str | Path, exits: int | None = 0, **options: Any) -> str:
@@ -96,8 +96,9 @@ def build_release(source: Path, commit: str, *, whole: bool = False) -> Path:
     """
     output_of("git", "-C", _ROOT, "archive", "-o", source / "release.tar", commit)
     output_of("tar", "xf", "release.tar", cwd=source)
-    for unused in () if whole else ("cuda_ckpt_c", "nccl_net_c"):
-        (source / unused / "CMakeLists.txt").write_text("")
+    for unused in () if whole else ("cuda_ckpt_c", "nccl_net_c", "native/nccl_net"):
+        if (source / unused).exists():
+            (source / unused / "CMakeLists.txt").write_text("")
     environment = {**os.environ, **cached_below(source), "PATH": f"{TODAY.parent}:{os.environ['PATH']}"}
     for step in ("-B build -G Ninja", "--build build -j 2", "--install build --prefix ."):
         output_of("cmake", *step.split(), cwd=source, env=environment)
@@ -127,10 +128,16 @@ class Installation:
 
     def _install(self, source: Path, built: Path) -> None:
         shutil.copytree(built / "cw_snapshot" / "native", self._package / "native")
-        for part in (part for part in _PARTS if (source / part).exists()):  # older releases have fewer
-            (self._package / part).symlink_to(source / part)
-        api = source / "api" / "cw_snapshot"
-        for module in [*api.glob("*.py"), *api.glob("_system"), *api.glob("torch")]:
-            (self._package / module.name).symlink_to(module)
+        for part in _parts_of(source):
+            (self._package / part.name).symlink_to(part)
         used = output_of(self.python, "-I", "-c", "import cw_snapshot.cli as c; print(c.__file__, end='')")
-        assert Path(used).samefile(source / "cli" / "__init__.py")
+        assert Path(used).resolve().is_relative_to(source.resolve())
+
+
+def _parts_of(source: Path) -> list[Path]:
+    """Return the modules and folders of the package in a checkout of any release."""
+    if (source / "src").exists():
+        parts = list(source.glob("src/cw_snapshot/*"))
+    else:  # up to 56b7c01c, most stood at the top level
+        parts = [*source.glob("api/cw_snapshot/*"), *(source / name for name in _TOP_LEVEL_PARTS)]
+    return [part for part in parts if part.exists() and part.name != "__pycache__"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -107,9 +106,9 @@ def test_every_repository_command_without_root(folder: Path, home: Path) -> None
 def test_only_an_ordinary_user_runs_a_copy_outside_the_environment(home: Path) -> None:
     """As after `pip install --target`: the interpreter finds the package only through PYTHONPATH."""
     source, package = Path(__file__).parents[2], home / "target" / "cw_snapshot"
-    shutil.copytree(source / "api" / "cw_snapshot", package)
-    for name in ("cli", "coordinator", "errors", "lab", "snapshot", "storage"):
-        (package / name).symlink_to(source / name)
+    package.mkdir(parents=True)
+    for part in source.glob("src/cw_snapshot/*"):
+        (package / part.name).symlink_to(part)
     (package / "native").symlink_to(installed_native_folder())
     venv.create(home / "bare", symlinks=True)
     words = [home / "bare/bin/python", "-m", "cw_snapshot.cli", "repo", "init", "--repo", home / "mine"]

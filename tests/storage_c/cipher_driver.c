@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../storage_c/cipher.h"
+#include "../../native/storage/cipher.h"
 
 int main(void)
 {

@@ -3,9 +3,9 @@
 #define _GNU_SOURCE
 #include <stdlib.h>
 
-#include "../../storage_c/decode.c"
-#include "../../storage_c/deliver.c"
-#include "../../storage_c/planes.c"
+#include "../../native/storage/decode.c"
+#include "../../native/storage/deliver.c"
+#include "../../native/storage/planes.c"
 
 #define SIZE 4096
 

@@ -2,9 +2,9 @@
  * the data does. Every page is accounted for, and every frame opens to its chunk. */
 #include <assert.h>
 
-#include "../../storage_c/cut.c"
-#include "../../storage_c/encode.c"
-#include "../../storage_c/planes.c"
+#include "../../native/storage/cut.c"
+#include "../../native/storage/encode.c"
+#include "../../native/storage/planes.c"
 
 #define PAGES 48
 

@@ -3,7 +3,7 @@
 #include <limits.h>
 #undef IOV_MAX
 #define IOV_MAX 4 /* so that a batch needs several system calls */
-#include "../../storage_c/gather.c"
+#include "../../native/storage/gather.c"
 
 #include <assert.h>
 #include <stdlib.h>

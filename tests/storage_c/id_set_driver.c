@@ -2,7 +2,7 @@
 #include <assert.h>
 #include <stdlib.h>
 
-#include "../../storage_c/id_set.c"
+#include "../../native/storage/id_set.c"
 
 static void fill(size_t slot_count)
 {

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../storage_c/planes.c"
+#include "../../native/storage/planes.c"
 
 static void check(int condition)
 {

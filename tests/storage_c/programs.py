@@ -1,4 +1,4 @@
-"""Building the C programs that test storage_c/."""
+"""Building the C programs that test native/storage/."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.build import compile_c
 from tests.criu_cow_c.conftest import SANITIZERS
 
-SOURCES = Path(__file__).parents[2] / "storage_c"
+SOURCES = Path(__file__).parents[2] / "native/storage"
 
 
 def sanitized(driver: Path, folder: Path) -> Path:

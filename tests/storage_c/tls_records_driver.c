@@ -7,7 +7,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "../../storage_c/tls_records.c"
+#include "../../native/storage/tls_records.c"
 
 static int in_pieces(void *fd, void *data, int size)
 {

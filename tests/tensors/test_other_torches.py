@@ -17,7 +17,7 @@ from tests.containers.image import cached
 from tests.install.roots import run
 
 PROJECT = Path(__file__).parents[2]
-VERSIONS = (PROJECT / "api/cw_snapshot/torch/_torch_versions.py").read_text()
+VERSIONS = (PROJECT / "src/cw_snapshot/torch/_torch_versions.py").read_text()
 OLDEST, NEWEST = (re.findall(rf'{name} = "(.+)"', VERSIONS)[0] for name in ("OLDEST", "NEWEST"))
 LOOP = """
 import site, sys, time, warnings

@@ -1,4 +1,4 @@
-"""The sockets of probes, and cw-prober, which sends and receives on them (probe_c/prober.c has the
+"""The sockets of probes, and cw-prober, which sends and receives on them (native/prober/prober.c has the
 formats).
 """
 

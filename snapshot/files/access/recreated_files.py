@@ -1,9 +1,9 @@
 """Has criu recreate a job's unix sockets and deleted files as the job's owner, not as root.
 
-Our library in criu switches to the owner's credentials for these system calls (criu_cow_c/restore/as_user.c).
-This module adapts criu's images to what that user can create. A job may hold a deleted file that its owner
-can't recreate, such as a system library that was updated. That file is recreated in another folder, which
-does no harm because it is deleted again at once.
+Our library in criu switches to the owner's credentials for these system calls
+(native/criu_cow/restore/as_user.c). This module adapts criu's images to what that user can create. A job may
+hold a deleted file that its owner can't recreate, such as a system library that was updated. That file is
+recreated in another folder, which does no harm because it is deleted again at once.
 """
 
 from __future__ import annotations

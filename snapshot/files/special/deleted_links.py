@@ -6,9 +6,9 @@ same, as do package managers that link their files out of a cache.
 
 criu would record such a file by a temporary hard link, `link_remap.N`, which is gone when the job resumes.
 Our library in criu creates no link, and notes which file it was meant for
-(criu_cow_c/dump_fixes/unlinked_files.c). This module then writes into criu's images the name that the file
-still has in the same folder. If it has none there and the job only reads it, the snapshot stores its bytes
-like those of a deleted file.
+(native/criu_cow/dump_fixes/unlinked_files.c). This module then writes into criu's images the name that the
+file still has in the same folder. If it has none there and the job only reads it, the snapshot stores its
+bytes like those of a deleted file.
 
 On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
 stored too, but are copied in the pause: the job may write it.

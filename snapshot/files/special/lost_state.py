@@ -19,7 +19,7 @@ _EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
 _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 """Matches the line in criu's log by which our library in criu reports a terminal whose unread bytes are not
-in the snapshot (criu_cow_c/dump_fixes/tty_queues.c).
+in the snapshot (native/criu_cow/dump_fixes/tty_queues.c).
 """
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"

@@ -30,7 +30,7 @@ def patch_timer(timer: Any) -> bool:
 
     A periodic timer that has expired and was not read looks disarmed, so after a restore it would never fire
     again. We arm it for its next period, and keep its count of unread expirations. Our library in criu
-    normally prevents this by rearming the timer just before criu reads it (criu_cow_c/dump/timers.c). It
+    normally prevents this by rearming the timer just before criu reads it (native/criu_cow/dump/timers.c). It
     still happens if the timer expires again in between, and in older snapshots.
 
     An absolute timer would fire up to a second early, or again if it had fired already. The kernel reports

@@ -1,6 +1,6 @@
 """The shadow journal: a shared file in which we request shadows and our plugin in criu records its progress.
 
-The C side is criu_cow_c/base/journal.h, and docs/internals/shadow-journal.md has the format.
+The C side is native/criu_cow/base/journal.h, and docs/internals/shadow-journal.md has the format.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class ShadowPages:
 
     def _free(self, shadow: int, owner: int, start: int, end: int) -> None:
         # Once a job has ended, its cw-init kills shadows that it keeps finding awake
-        # (criu_cow_c/init/kill_all.c).
+        # (native/criu_cow/init/kill_all.c).
         with suppress(procfs.ProcessGoneError):
             if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
                 self._shadows.free(shadow, start, end)

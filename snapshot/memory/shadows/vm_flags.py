@@ -2,10 +2,10 @@
 afterwards.
 
 criu needs the VmFlags of /proc/PID/smaps, which is slow to read because the kernel walks all page tables. So
-we read them while the job runs, and hand them to criu as a table (criu_cow_c/dump/vmflags.h). A mapping may
-change between that reading and the pause. The shadow has the flags of the stopped process, so after the pause
-we read its smaps and correct criu's image to match. If the image can't be corrected, or the shadow lacks a
-mapping's pages, the take fails.
+we read them while the job runs, and hand them to criu as a table (native/criu_cow/dump/vmflags.h). A mapping
+may change between that reading and the pause. The shadow has the flags of the stopped process, so after the
+pause we read its smaps and correct criu's image to match. If the image can't be corrected, or the shadow
+lacks a mapping's pages, the take fails.
 """
 
 from __future__ import annotations

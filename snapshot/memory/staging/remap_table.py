@@ -1,5 +1,5 @@
-"""The table of instructions by which our library in a restoring criu (criu_cow_c/restore/remap.c) creates
-mappings for the job's pages, and moves them into the restored processes with mremap(2).
+"""The table of instructions by which our library in a restoring criu (native/criu_cow/restore/remap.c)
+creates mappings for the job's pages, and moves them into the restored processes with mremap(2).
 
 It is shared memory: rows of six 64-bit numbers, a header and then (kind, pid, from, to, bytes, detail).
 """

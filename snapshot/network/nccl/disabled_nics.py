@@ -19,7 +19,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.net import netlink
 
 _PREFIX = b"cwsnap-disabled-"
-"""nccl_net_c/nics.cc has the same."""
+"""native/nccl_net/nics.cc has the same."""
 # linux/rtnetlink.h and linux/if_link.h
 _GET_LINK, _NEW_PROPERTY, _DELETE_PROPERTY = 18, 108, 109
 _PROPERTIES, _ALTERNATIVE_NAME = 52, 53

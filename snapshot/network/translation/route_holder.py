@@ -1,4 +1,4 @@
-"""Starts and commands cw-routes (criu_cow_c/tools/routes.c), the process that owns one tree's address
+"""Starts and commands cw-routes (native/criu_cow/tools/routes.c), the process that owns one tree's address
 translation tables.
 """
 

@@ -91,7 +91,7 @@ class _FamilyRules:
         if fenced:
             listed = self._declare("fenced", {flow[1:]: "" for flow in fenced})
             chains["fence"].append(f"{self._incoming('tcp')} {listed} drop")
-        self._connections("tcp", "conns")  # criu_cow_c/base/connections.h knows this name
+        self._connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
         self._connections("udp", "datagrams")
         self._redirects()
         if aliases := [alias for alias in record.aliases if self._in_family(alias.to)]:

@@ -1,4 +1,4 @@
-"""Reports a GPU job whose NCCL got no RDMA although its node has RDMA devices (nccl_ckpt_c/network/)."""
+"""Reports a GPU job whose NCCL got no RDMA although its node has RDMA devices (native/nccl_ckpt/network/)."""
 
 from __future__ import annotations
 

@@ -3,9 +3,9 @@ the user's own choice of a network may make NCCL use TCP although RDMA devices a
 plugin's RDMA transport is chosen but may not be used.
 
 Where the user has chosen no network, the ranks keep RDMA by themselves and report a failure
-(nccl_ckpt_c/network/), so there is nothing to warn of at the start. With a choice, the result depends on the
-NCCL that the job will load. Setting NCCL_NET rules a fallback out: NCCL then fails rather than use another
-transport (its plugin/net.cc).
+(native/nccl_ckpt/network/), so there is nothing to warn of at the start. With a choice, the result depends on
+the NCCL that the job will load. Setting NCCL_NET rules a fallback out: NCCL then fails rather than use
+another transport (its plugin/net.cc).
 """
 
 from __future__ import annotations

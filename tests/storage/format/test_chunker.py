@@ -44,7 +44,7 @@ def cuts_of(stream: Pieces, unit_pages: int, params: ChunkerParams = SMALL_CHUNK
 
 
 def cuts_by_hand(stream: Pieces, params: ChunkerParams) -> Found:
-    """The rules, page by page, as the reference for storage_c/cut.c."""
+    """The rules, page by page, as the reference for native/storage/cut.c."""
 
     def ends_chunk(page: bytes) -> bool:
         words = [int.from_bytes(page[8 * i : 8 * i + 8], "little") for i in range(5, 512, 64)]

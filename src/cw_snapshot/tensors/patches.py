@@ -2,7 +2,7 @@
 
 One step of an optimizer changes few bfloat16 weights, and most of those to a neighbouring value. So a patch
 has, for each changed word, the distance from the change before it and the difference of the two bit patterns
-as integers (storage_c/word_patch.c). For each block of `BLOCK_WORDS` words:
+as integers (native/storage/word_patch.c). For each block of `BLOCK_WORDS` words:
 
     u32                 the number of changes
     u32 for each plane  the size of its zstd frame; 0 for a plane of zeros

@@ -1,4 +1,4 @@
-// What libcwnccl.so calls in the plugin to choose a job's network (nccl_ckpt_c/network/).
+// What libcwnccl.so calls in the plugin to choose a job's network (native/nccl_ckpt/network/).
 #pragma once
 
 #include <cstdint>

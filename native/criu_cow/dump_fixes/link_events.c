@@ -18,7 +18,7 @@
 #include <sys/time.h>
 #include <unistd.h>
 
-/* The plugin marks its socket with this SO_SNDTIMEO (nccl_net_c/nics.cc). Jobs outlive releases, so it never
+/* The plugin marks its socket with this SO_SNDTIMEO (native/nccl_net/nics.cc). Jobs outlive releases, so it never
  * changes. */
 enum { ONLY_EVENTS_SECONDS = 0x6377 };
 

@@ -10,7 +10,7 @@
 #define _GNU_SOURCE
 #include "standby.h"
 
-#include "../criu_cow_c/init/io_uring_filter.h"
+#include "../criu_cow/init/io_uring_filter.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -165,7 +165,7 @@ std::set<std::string> disabled_names() {
 
 // Subscribes a netlink socket to link and address events, in a way that lets its process be taken and restored.
 static bool subscribe(int fd) {
-  // The socket never sends. This timeout only tells criu_cow_c/dump_fixes/link_events.c that a snapshot may lack
+  // The socket never sends. This timeout only tells native/criu_cow/dump_fixes/link_events.c that a snapshot may lack
   // its unread messages.
   const timeval only_events{0x6377, 0};
   setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &only_events, sizeof only_events);

@@ -3,7 +3,7 @@
 
 #include <string>
 
-#include "../../nccl_net_c/rdma/probe.h"
+#include "../../nccl_net/rdma/probe.h"
 
 namespace cwsnap::network {
 

@@ -1,1 +1,0 @@
-../../api/cw_snapshot/_calls.py
