@@ -26,8 +26,8 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
 from cw_snapshot.coordinator.recovery.pod_migration import migrate_pods
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
-from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 

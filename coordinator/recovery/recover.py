@@ -60,8 +60,8 @@ from cw_snapshot.coordinator.recovery.same_step import (
     has_hook,
 )
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError, require_no_other_job
-from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import (
     InterruptedBySignalError,

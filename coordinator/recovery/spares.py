@@ -16,9 +16,9 @@ from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
 from cw_snapshot.coordinator.cluster_store.interface import Hold, this_process
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
-from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, spare_key
-from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError, reasons_by_node
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode

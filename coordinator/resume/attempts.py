@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from cw_snapshot.coordinator.policy.keeping import snapshots_of
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode
@@ -23,6 +22,7 @@ from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader

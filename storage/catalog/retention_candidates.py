@@ -14,8 +14,27 @@ from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.catalog.pins import list_pins
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionCandidate
-from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+
+def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[RetentionCandidate]:
+    """Return a job's snapshots, in the form in which the retention rules decide whether to keep them.
+
+    A snapshot with a damaged commit is left out, and so is never deleted: its time is unknown, and a person
+    should inspect it. So are checkpoints and weights, which are no job's.
+
+    :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
+    :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
+        newest, so the others can't be judged without it.
+    """
+
+    def damaged(error: IntegrityError) -> None:
+        if isinstance(error, UnsupportedFormatError):
+            raise error
+
+    found = load_candidates(repository, repository.list_snapshots(job), damaged)
+    return [one for one in found if owner in ("", one.owner) and one.kind is EntryKind.SNAPSHOT]
 
 
 def load_candidates(

@@ -14,8 +14,9 @@ from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreacha
 from cw_snapshot.coordinator.diagnostics import cluster_checks, restored_flows
 from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, after_placement, spare_key
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
 from tests.cli.conftest import Run
 from tests.etcd import EmptyEtcd

@@ -14,7 +14,8 @@ from datetime import timedelta
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers import NodeState, NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError
 from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.settings import Settings

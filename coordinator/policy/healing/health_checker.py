@@ -40,8 +40,9 @@ from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.container_loss import ContainerTree
 from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
-from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError

@@ -18,8 +18,8 @@ from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord
 from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey
 from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
-from cw_snapshot.coordinator.schedulers import NoSparesError
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 

@@ -10,8 +10,9 @@ import pytest
 
 from cw_snapshot.coordinator.cluster_file import SCHEMA, ClusterFileError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.plain import NodeOutOfServiceError
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 

@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers import scheduler_of, slurm_client, slurm_start_check
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_start_check
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.slurm_output import (
     parse_configuration,
     parse_cpus,
