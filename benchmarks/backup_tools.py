@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.coordinator.node.operations.upload import read_offsets
+from cw_snapshot.coordinator.node.phases.upload import read_offsets
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.storage.backends.backend import Backend

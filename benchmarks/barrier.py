@@ -21,6 +21,7 @@ from statistics import median
 from benchmarks.barrier_agents import SimulatedAgents
 from benchmarks.report import Report, Row, arguments, at_most
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
@@ -28,7 +29,6 @@ from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, BarrierOutco
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.lab import certificates
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker

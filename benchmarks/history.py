@@ -21,11 +21,11 @@ from pathlib import Path
 
 from benchmarks.report import Report, Row, against, arguments
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from tests.loopback import agent_on_loopback
 
 RUNNING = ("one", "two")

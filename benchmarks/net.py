@@ -25,7 +25,7 @@ from benchmarks.net_faults import Fault, Faults, Kind
 from benchmarks.report import Report, Row, against, at_least, at_most, need_peers, options_of
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from tests.build import compile_c
 
 NICS = 4

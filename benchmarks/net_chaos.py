@@ -26,8 +26,8 @@ from typing import Any
 from benchmarks.net_faults import Fault, Faults, Kind, draw
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.build import compile_cc
 
 SOURCES = Path(__file__).parents[1]

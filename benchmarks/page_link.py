@@ -28,17 +28,16 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from benchmarks.report import Report, Row, arguments, at_most, need_peers
 from benchmarks.scale.costs import Cost, measured
-from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, restore_limits
-from cw_snapshot.coordinator.protocol.encrypted_connection import frame_buffer
-from cw_snapshot.coordinator.protocol.page_stream import (
+from cw_snapshot.coordinator.dataplane.page_stream import (
     MAX_LANES,
     PagePath,
     PageStreamReceiver,
     PageStreamSender,
     batch_bytes_for,
 )
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, restore_limits
+from cw_snapshot.coordinator.protocol.encrypted_connection import frame_buffer
 from cw_snapshot.lab import namespaces
-from cw_snapshot.snapshot.cost.calibration import cores
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.images import VMA_ANON_PRIVATE, Vma
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
@@ -49,8 +48,9 @@ from cw_snapshot.snapshot.migration.address_space import PageSet, interleaved
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES
 from cw_snapshot.snapshot.migration.target import MigrationTarget
 from cw_snapshot.snapshot.network.netns import network_at
-from cw_snapshot.snapshot.tuning.records import ProcessTuning
-from cw_snapshot.snapshot.tuning.restore import RestoredTuning
+from cw_snapshot.snapshot.preflight.prediction.calibration import cores
+from cw_snapshot.snapshot.process.attributes.records import ProcessTuning
+from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
 
 LINKS = RANKS = 4
 RANK_BYTES = 256 << 20

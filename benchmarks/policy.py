@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.report import Report, Row, arguments, at_most
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask, StateStore
@@ -23,9 +25,7 @@ from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, now_text
 from cw_snapshot.snapshot.kernel import procfs
 
 JOBS = 1000

@@ -21,14 +21,14 @@ import numpy as np
 
 from benchmarks.report import Report, Row, at_most, options_of
 from cw_snapshot._system import libc
-from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
-from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
-from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
-from cw_snapshot.coordinator.fabric.readings import join_readings, opposite_ages
-from cw_snapshot.coordinator.fabric.run import probing, turn_on
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines
+from cw_snapshot.coordinator.diagnostics.fabric.plan import plan_flows, routed_networks
+from cw_snapshot.coordinator.diagnostics.fabric.readings import join_readings, opposite_ages
+from cw_snapshot.coordinator.diagnostics.fabric.run import probing, turn_on
+from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
 from cw_snapshot.coordinator.node.probing.prober import ProberReport, open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.lab import agents, fabric, labs, namespaces
 from cw_snapshot.lab.fabric import LabLink
 from cw_snapshot.lab.labs import Lab

@@ -4,8 +4,8 @@ name, even after the package was upgraded while it runs.
 
 import sys
 
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.node.worker import main
-from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 
 if __name__ == "__main__":
     forbid_core_dumps()

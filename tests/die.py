@@ -21,8 +21,8 @@ from typing import Any
 
 from cw_snapshot.cli import main
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
-from cw_snapshot.snapshot.launch import host_pid
 from cw_snapshot.snapshot.memory.shadows.journal import PluginPhase, ShadowJournal
+from cw_snapshot.snapshot.process.launch import host_pid
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from cw_snapshot.coordinator.cluster_file import STORE_SCHEMA, ClusterFile, EtcdConfig
-from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA, ClusterFile, EtcdConfig
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import PREFIX, ROOT, LabEtcd
 

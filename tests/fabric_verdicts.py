@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.fabric.verdict import (
+from cw_snapshot.coordinator.diagnostics.fabric.verdict import (
     DrawnLink,
     FabricFault,
     FabricLink,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cw_snapshot.coordinator.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.lab import certificates
 
 

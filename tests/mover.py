@@ -18,11 +18,11 @@ from tempfile import TemporaryDirectory
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, restore_limits, take_limits
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import tree
-from cw_snapshot.snapshot.launch import host_pid, kill_tree, launch_job
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 from cw_snapshot.snapshot.migration.source import MigrationSource
 from cw_snapshot.snapshot.migration.target import MigrationTarget
+from cw_snapshot.snapshot.process.launch import host_pid, kill_tree, launch_job
 from tests.engine import eventually
 
 SIZE = DeadlineInputs(1000, 20 << 30)

@@ -25,11 +25,11 @@ from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.memory import families
 from cw_snapshot.snapshot.memory.staging import remap_plan
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.timing import RestoreLimits
 
 LONG = timedelta(minutes=2)
 NAME = f"test-{os.getpid()}"

@@ -10,12 +10,12 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.lead.reports import TakeReport
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
+from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository

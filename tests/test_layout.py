@@ -23,6 +23,11 @@ def test_the_top_level_has_thirteen_folders() -> None:
     }
 
 
+def test_the_two_largest_parts_have_at_most_fourteen_folders() -> None:
+    for part in ("coordinator", "snapshot"):
+        assert len(list((PROJECT / part).glob("*/__init__.py"))) <= 14, part
+
+
 def test_the_package_links_to_the_folders_at_the_top() -> None:
     assert [(PACKAGE / name).resolve() for name in LINKED] == [(PROJECT / name).resolve() for name in LINKED]
 

@@ -8,24 +8,25 @@ from pathlib import Path
 
 from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
 from cw_snapshot.cli.base import user_limits
-from cw_snapshot.coordinator import input_files, slurm_allocation, strict_yaml
-from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
-from cw_snapshot.coordinator.cluster_store.interface import MAX_DOCUMENT_BYTES
-from cw_snapshot.coordinator.node.operations import upload
+from cw_snapshot.coordinator.config import input_files, strict_yaml
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
+from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.node.phases import upload
+from cw_snapshot.coordinator.node.quotas import calls, connections
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
-from cw_snapshot.coordinator.records.index.entries import RECENT
-from cw_snapshot.coordinator.records.jobs import local
-from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.schedulers import host_lists
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares import calls, connections
 from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.coordinator.state.jobs import local
+from cw_snapshot.coordinator.state.jobs.index.entries import RECENT
+from cw_snapshot.coordinator.state.operations import expiry
+from cw_snapshot.coordinator.state.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.take import closed_files, own_inputs
-from cw_snapshot.snapshot.network.nccl import plugin_control
-from cw_snapshot.snapshot.output.disk_reserve import RESERVE
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
 from cw_snapshot.storage.maintenance.free_at_once import OTHER_MANIFEST_BYTES, OTHER_MANIFESTS
 

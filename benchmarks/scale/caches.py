@@ -10,9 +10,9 @@ from pathlib import Path
 
 from benchmarks.report import Row, at_most
 from benchmarks.scale.costs import Cost, growth, measured
-from cw_snapshot.coordinator.cache.node_cache import NodeCache
-from cw_snapshot.coordinator.cache.peers import CacheServer
-from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.dataplane.cache.peers import CacheServer
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.node.cache_service import copy_object
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.index import ChunkIndex

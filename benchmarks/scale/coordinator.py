@@ -25,9 +25,11 @@ from benchmarks.barrier import agents
 from benchmarks.barrier_agents import SimulatedAgents
 from benchmarks.report import Row
 from benchmarks.scale.costs import Cost, growth, measured
-from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
-from cw_snapshot.coordinator.claims.member import GroupMember
 from cw_snapshot.coordinator.cluster.jobs import current_tree_states
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
+from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
+from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
@@ -36,10 +38,8 @@ from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.metadata.describe import SCHEMA
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.snapshot.images.metadata.describe import SCHEMA
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES

@@ -14,8 +14,8 @@ import numpy as np
 
 from benchmarks.report import Row
 from benchmarks.scale.costs import Cost, growth, measured
-from cw_snapshot.coordinator.page_workers.parallel_writer import ParallelWriter
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.memory.families import candidate_runs, find_families, read_frames

@@ -16,7 +16,7 @@ from botocore.httpsession import URLLib3Session
 from benchmarks.report import Row, at_most
 from benchmarks.scale.costs import Cost, measured
 from benchmarks.scale.take_pages import BUFFERS, THREADS, tensors
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.snapshot.memory.pages import ProcessPages
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend

@@ -19,6 +19,7 @@ from benchmarks.report import Row
 from benchmarks.scale.costs import Cost, growth, measured
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import agent, server
 from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
 from cw_snapshot.coordinator.protocol import lease_renewals
@@ -27,8 +28,7 @@ from cw_snapshot.coordinator.protocol.messages.records import lease_json
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.lab import certificates
 
 _NODE = "n1"

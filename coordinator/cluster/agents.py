@@ -16,14 +16,14 @@ from typing import Any, TypeVar
 
 import grpc
 
-from cw_snapshot.coordinator.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.event_loop import open_channel, wait_for
-from cw_snapshot.coordinator.records.requester import identify_requester, origin
+from cw_snapshot.coordinator.state.requester import identify_requester, origin
 from cw_snapshot.errors import CwError, ExitCode
 
 CALL_TIMEOUT = timedelta(seconds=10)

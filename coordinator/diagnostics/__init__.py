@@ -1,6 +1,5 @@
-"""Checks that look for trouble in a cluster and change nothing: slow ranks, bad links, firewalls, wrong
-clocks.
+"""Checks that look for trouble in a cluster and change nothing: firewalls, clocks, certificates, settings.
 
-`stragglers.py` and `link_test.py` ask the nodes; `straggler_rules.py` and `link_faults.py` judge their
-answers.
+Start with `cluster_checks.py`. `links/` finds slow ranks and bad links between nodes, and `fabric/` the
+faulty link between two switches.
 """

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.diagnostics.node_checkups import certificates_of
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
 from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson
-from cw_snapshot.coordinator.trusted_paths import warn_once
 
 _INTERVAL = timedelta(minutes=10)
 

@@ -21,10 +21,10 @@ from cw_snapshot.coordinator.cluster.agents import (
     NodeCertificateError,
     NodeUnreachableError,
 )
+from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.diagnostics import node_checkups
 from cw_snapshot.coordinator.diagnostics.node_checkups import Clients, NodeCheckup, answered
 from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
-from cw_snapshot.coordinator.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson, PortsAnswer, RepositoryAnswer
 from cw_snapshot.coordinator.protocol.tls import common_names
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire

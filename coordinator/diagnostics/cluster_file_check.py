@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from cw_snapshot.coordinator.cluster_file import ClusterFile, ClusterFileError, ClusterFileParser, EtcdConfig
-from cw_snapshot.coordinator.input_files import KEY
+from cw_snapshot.coordinator.config.cluster_file import (
+    ClusterFile,
+    ClusterFileError,
+    ClusterFileParser,
+    EtcdConfig,
+)
+from cw_snapshot.coordinator.config.input_files import KEY
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_file
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_file
 from cw_snapshot.errors import CwError
 
 

@@ -6,9 +6,9 @@ import os
 from collections.abc import Sequence
 from datetime import timedelta
 
-from cw_snapshot.coordinator.input_files import first_errors
-from cw_snapshot.coordinator.open_repository import open_repository, repository_name
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.input_files import first_errors
+from cw_snapshot.coordinator.config.open_repository import open_repository, repository_name
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import CwError, SystemFailedError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.errors import KeyNeededError, RepositoryNotFoundError
@@ -70,7 +70,7 @@ def check_cluster(
 
 def check_store(settings: Settings) -> list[Finding]:
     """Examine the cluster's store, if the cluster file names one."""
-    from cw_snapshot.coordinator.cluster_store.opening import open_store
+    from cw_snapshot.coordinator.state.store.opening import open_store
 
     try:
         store = open_store(settings)

@@ -22,7 +22,9 @@ from typing import Any
 import grpc
 
 from cw_snapshot._certificates import COORDINATOR
-from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
@@ -30,20 +32,23 @@ from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_witness import witness_of
-from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
+from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
+from cw_snapshot.coordinator.node.quotas.calls import CallLimiter
+from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
 from cw_snapshot.coordinator.node.spawner import WorkerLauncher
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_FILE
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs import running_findings
-from cw_snapshot.coordinator.records.jobs.local import (
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.directory import NotPermittedError
+from cw_snapshot.coordinator.state.epochs import Epochs
+from cw_snapshot.coordinator.state.jobs import running_findings
+from cw_snapshot.coordinator.state.jobs.local import (
     JobNotFoundError,
     JobState,
     JobStore,
@@ -51,21 +56,16 @@ from cw_snapshot.coordinator.records.jobs.local import (
     check_name,
     tree_stores,
 )
-from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_of
-from cw_snapshot.coordinator.records.jobs.termination import stop
-from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
-from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.resource_limits import callers_limits
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.calls import CallLimiter
-from cw_snapshot.coordinator.shares.running_jobs import check_job_limit
-from cw_snapshot.coordinator.state import NotPermittedError
+from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, pid_of
+from cw_snapshot.coordinator.state.jobs.termination import stop
+from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.state.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses, remembered
-from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
+from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile("_(AUDIT_|IGNORE_CPU_FLAGS|STRICT_START|TRUSTED_OWNERS|UPLOADS)")

@@ -18,7 +18,8 @@ from typing import assert_never
 
 import numpy as np
 
-from cw_snapshot.coordinator.cache.node_cache import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import (
     DURABLE,
     IDLE,
     PARTNER,
@@ -28,10 +29,10 @@ from cw_snapshot.coordinator.cache.node_cache import (
     CacheFullError,
     NodeCache,
 )
-from cw_snapshot.coordinator.cache.peers import CacheServer
-from cw_snapshot.coordinator.cache.pins import CachePin
-from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
-from cw_snapshot.coordinator.cache.shares import is_complete, listing_of
+from cw_snapshot.coordinator.dataplane.cache.peers import CacheServer
+from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.shares import is_complete, listing_of
 from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheAnswer,
     CacheEntryJson,
@@ -42,8 +43,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheQuestion,
     CacheSettle,
 )
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, tree_stores
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, tree_stores
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
 from cw_snapshot.storage.errors import ObjectMissingError

@@ -4,8 +4,8 @@ code.
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import CacheAnswer, CacheQuestion
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import SystemFailedError
 
 

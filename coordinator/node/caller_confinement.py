@@ -8,12 +8,12 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from cw_snapshot.coordinator.caller_context import CallerContext
+from cw_snapshot.coordinator.host.caller_context import CallerContext
+from cw_snapshot.coordinator.host.slurm_allocation import step_daemon
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
-from cw_snapshot.coordinator.slurm_allocation import step_daemon
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.tuning import inherited
+from cw_snapshot.snapshot.process.attributes import inherited
 
 
 class CallerRefusedError(CwError):

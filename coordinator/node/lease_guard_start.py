@@ -10,13 +10,13 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
-from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
-from cw_snapshot.coordinator.records.jobs.standbys import process_key
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, write_json
+from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, write_json
+from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobStore, tree_store
+from cw_snapshot.coordinator.state.jobs.standbys import process_key
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths

@@ -1,7 +1,7 @@
 """An agent's unix sockets: any local process may connect, and the kernel tells the agent its pid and uid.
 
 The agent itself reads nothing from a connection. It starts a process for each, so a caller who stalls or
-sends nonsense affects no other. coordinator/shares/connections.py limits those processes.
+sends nonsense affects no other. coordinator/node/quotas/connections.py limits those processes.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cw_snapshot._system.libc import LIBC, check, setns
-from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_parents, other_writers
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, other_writers
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.shares.connections import SocketLimits
+    from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
@@ -200,7 +200,9 @@ def _listen(path: Path) -> socket.socket:
 def _accept(
     listener: socket.socket, command: list[str], environment: dict[str, str], limits: SocketLimits
 ) -> None:
-    from cw_snapshot.coordinator.shares.connections import ConnectionServer  # clients import this module too
+    from cw_snapshot.coordinator.node.quotas.connections import (
+        ConnectionServer,  # clients import this module too
+    )
 
     ConnectionServer(command, environment, limits, credentials).serve(listener)
 

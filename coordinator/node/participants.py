@@ -4,7 +4,7 @@ migration.
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.protocol.node_requests import (
     MigrationRole,
     NodeMigrationRequest,
@@ -20,28 +20,28 @@ def participant_for(request: NodeRequest, context: OperationContext) -> Particip
     if isinstance(request, NodeMigrationRequest):
         return _migration_participant(request, context)
     if isinstance(request, NodeRestoreRequest):
-        from cw_snapshot.coordinator.node.operations.restore import RestoreParticipant
+        from cw_snapshot.coordinator.node.phases.restore import RestoreParticipant
 
         return RestoreParticipant(request, context)
     if request.nccl:
-        from cw_snapshot.coordinator.node.operations.nccl_take import NcclTakeParticipant
+        from cw_snapshot.coordinator.node.phases.nccl_take import NcclTakeParticipant
 
         return NcclTakeParticipant(request, context)
-    from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
-    from cw_snapshot.coordinator.node.operations.take import TakeParticipant
+    from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
+    from cw_snapshot.coordinator.node.phases.take import TakeParticipant
 
     return (GpuTakeParticipant if request.gpu else TakeParticipant)(request, context)
 
 
 def _migration_participant(request: NodeMigrationRequest, context: OperationContext) -> Participant:
     if request.role is MigrationRole.SOURCE:
-        from cw_snapshot.coordinator.node.migration.source import SourceParticipant
+        from cw_snapshot.coordinator.node.phases.migration.source import SourceParticipant
 
         return SourceParticipant(request, context)
     if request.role is MigrationRole.DESTINATION:
-        from cw_snapshot.coordinator.node.migration.destination import DestinationParticipant
+        from cw_snapshot.coordinator.node.phases.migration.destination import DestinationParticipant
 
         return DestinationParticipant(request, context)
-    from cw_snapshot.coordinator.node.migration.staying import StayingParticipant
+    from cw_snapshot.coordinator.node.phases.migration.staying import StayingParticipant
 
     return StayingParticipant(request, context)

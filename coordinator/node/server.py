@@ -13,7 +13,7 @@ import grpc
 
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.monitoring import checkup
-from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
@@ -21,7 +21,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _THREADS = 1 << 16
 """The most threads with which an agent answers gRPC calls. Threads are made on demand, and the number is so
-high that no call waits for one; coordinator/shares/calls.py limits the calls instead.
+high that no call waits for one; coordinator/node/quotas/calls.py limits the calls instead.
 """
 _WARM_AFTER = timedelta(seconds=5)
 """How long a new agent waits before it starts the process that forks its workers. A lab starts many agents

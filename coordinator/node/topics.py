@@ -6,12 +6,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages import probes, same_step, topics
 from cw_snapshot.coordinator.protocol.messages.checkup import CHECKUP, MACHINE, PORTS, REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, CONTAINER_FLOW
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 FOR_USERS = (
@@ -79,7 +79,7 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
 
         return topics.RANKS.answered_by(rank_states.answer)
     if topic == topics.REMOVE:
-        from cw_snapshot.coordinator.records.jobs import removal
+        from cw_snapshot.coordinator.state.jobs import removal
 
         return topics.REMOVE.answered_by(removal.answer)
     if topic == topics.SOCKETS:

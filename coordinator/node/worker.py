@@ -22,14 +22,21 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
 
-from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.cache.node_cache import NodeCache
-from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
-from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
-from cw_snapshot.coordinator.claims.member import GroupMember
+from cw_snapshot.coordinator.config.settings import Settings, load_settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.resource_limits import (
+    forbid_core_dumps,
+    raise_descriptor_limit,
+    refuse_low_limits,
+)
+from cw_snapshot.coordinator.host.signals import ignore_signals
 from cw_snapshot.coordinator.node import spawner
-from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.participants import participant_for
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.wire_checks import check_begin
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import (
@@ -48,19 +55,12 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
-from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
-from cw_snapshot.coordinator.records.operations.recording import Operation, operation
-from cw_snapshot.coordinator.records.requester import act_for
-from cw_snapshot.coordinator.resource_limits import (
-    forbid_core_dumps,
-    raise_descriptor_limit,
-    refuse_low_limits,
-)
-from cw_snapshot.coordinator.settings import Settings, load_settings
-from cw_snapshot.coordinator.signals import ignore_signals
-from cw_snapshot.coordinator.state import BusyError, job_lock
+from cw_snapshot.coordinator.state.directory import BusyError, job_lock
+from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
+from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.state.operations.recording import Operation, operation
+from cw_snapshot.coordinator.state.requester import act_for
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
@@ -68,10 +68,10 @@ from cw_snapshot.storage.format.compression import Compression
 
 _UNREACHABLE = "the coordinator can't be reached any more"
 _PARTICIPANT_MODULES = tuple(
-    f"cw_snapshot.coordinator.node.{name}"
+    f"cw_snapshot.coordinator.node.phases.{name}"
     for name in (
-        "operations.restore",
-        "operations.nccl_take",
+        "restore",
+        "nccl_take",
         "migration.source",
         "migration.destination",
         "migration.staying",

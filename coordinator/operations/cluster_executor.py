@@ -14,8 +14,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
-from cw_snapshot.coordinator.cache.repository import CachedRepository
-from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import (
     AgentClient,
     Cluster,
@@ -24,16 +22,18 @@ from cw_snapshot.coordinator.cluster.agents import (
     ask_all,
     ask_each,
 )
+from cw_snapshot.coordinator.cluster.caches.replication import Replication
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
-from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
-from cw_snapshot.coordinator.cluster.replication import Replication
-from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
-from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
+from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.cluster.leases.quorum import quorum_of
+from cw_snapshot.coordinator.cluster.leases.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
-from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.manifests import metadata_of_trees
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
@@ -41,9 +41,9 @@ from cw_snapshot.coordinator.operations.executor import Executor, RestorePlaceme
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, participant_names
 from cw_snapshot.coordinator.operations.remembered_addresses import keep_remembered, listening_ports
+from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
-from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import (
     ClusterJobJson,
@@ -62,17 +62,17 @@ from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addre
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
-from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.records.operation_records import last_durable_seconds
-from cw_snapshot.coordinator.records.operations.recording import new_operation_id
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
-from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.epochs import Epochs
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.state.operation_records import last_durable_seconds
+from cw_snapshot.coordinator.state.operations.recording import new_operation_id
+from cw_snapshot.coordinator.state.store.interface import HoldLostError
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
-from cw_snapshot.snapshot.tcp import resets
+from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
@@ -386,7 +386,7 @@ class ClusterExecutor(Executor):
             raise outage
         where = incarnations.may_run_on(jobs, commit, known, cluster.nodes)
         if term := incarnations.lease_term(request, commit, known):
-            leases.check_term(cluster, term)
+            job_leases.check_term(cluster, term)
         if request.replaces:
             if known and known.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
@@ -415,7 +415,7 @@ class ClusterExecutor(Executor):
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead, living))
                     else:
                         still_held = partial(jobs.confirm, job) if jobs.shared else None
-                        leases.void_leases(job, awake.result(), still_held)
+                        job_leases.void_leases(job, awake.result(), still_held)
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
                 incarnation = max(incarnation, request.least_incarnation)
@@ -435,11 +435,13 @@ class ClusterExecutor(Executor):
     ) -> Iterator[None]:
         """Get a lease for a restore, and send it to the participants with the next phase."""
         assert self._transport is not None
-        self.refuse_old_agents(job.nodes, leases.PROTOCOL)
+        self.refuse_old_agents(job.nodes, job_leases.PROTOCOL)
         if witnesses := for_new_lease(job, self.cluster, self.settings, lambda: awake):
             job = self.store.cluster.update(job, witnesses=witnesses)
         with quorum_of(job.id, with_witnesses_of(job, self.cluster)) as quorum:
-            lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+            lease = job_leases.acquire(
+                quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead
+            )
             participants = zip(participant_names(job.nodes), job.nodes, strict=True)
             self._transport.attach_inputs(
                 {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
@@ -448,7 +450,7 @@ class ClusterExecutor(Executor):
                 yield
             except CwError as error:
                 if not isinstance(error, failures.RestoreInDoubtError):
-                    leases.withdraw(quorum, lease)
+                    job_leases.withdraw(quorum, lease)
                 raise
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:

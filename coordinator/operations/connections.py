@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd
 
 
 class LateOutsideConnectionError(CwError):

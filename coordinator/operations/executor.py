@@ -13,11 +13,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
-from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.open_repository import repository_name
+from cw_snapshot.coordinator.config.open_repository import repository_name
+from cw_snapshot.coordinator.config.settings import GPU_PAUSE_LIMIT, Settings
+from cw_snapshot.coordinator.host.signals import interruptible
 from cw_snapshot.coordinator.operations import connections
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.placement import Placement
+from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -26,22 +28,20 @@ from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.records.operations.recording import Operation, operation
-from cw_snapshot.coordinator.records.owners import ROOT, owner_of
-from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT, Settings
-from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.state.operations.recording import Operation, operation
+from cw_snapshot.coordinator.state.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.tcp import in_transit
-from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
+from cw_snapshot.snapshot.network.tcp import in_transit
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.replication import Replication
-    from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
+    from cw_snapshot.coordinator.cluster.caches.replication import Replication
+    from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
 
 
 class ProgressSink(Protocol):

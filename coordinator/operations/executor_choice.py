@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:

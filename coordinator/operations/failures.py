@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError, TakeAbortedError
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError, TakeAbortedError
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
 
 SECONDARY_CODES = ("page-link", "move-called-off", "node-gave-up")

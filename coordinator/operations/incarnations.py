@@ -12,9 +12,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 
-from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement
@@ -23,9 +23,9 @@ from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, first_start_of
-from cw_snapshot.coordinator.records.jobs.local import now_text
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, first_start_of
+from cw_snapshot.coordinator.state.jobs.local import now_text
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.storage.format.commit import Commit
 
 

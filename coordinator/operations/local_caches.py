@@ -7,12 +7,12 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import cache, partial
 
-from cw_snapshot.coordinator.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.cache.read_backend import NearestFirstBackend
-from cw_snapshot.coordinator.cache.repository import CachedRepository
-from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
-from cw_snapshot.coordinator.node.operations.participant import OperationContext
-from cw_snapshot.coordinator.open_repository import repository_url
+from cw_snapshot.coordinator.config.open_repository import repository_url
+from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.dataplane.cache.read_backend import NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
+from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest, NodeTakeRequest
 from cw_snapshot.storage.catalog.repository import Repository
 

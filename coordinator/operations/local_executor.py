@@ -9,14 +9,17 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from cw_snapshot.coordinator.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.manifests import metadata_of_trees
-from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.host.resource_limits import refuse_low_limits
+from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.node.participants import participant_for
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
+from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
@@ -28,11 +31,8 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.resource_limits import refuse_low_limits
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import defer_signals
-from cw_snapshot.coordinator.state import job_lock
+from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
@@ -42,9 +42,9 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.replication import Replication
-    from cw_snapshot.coordinator.node.operations.take import TakeParticipant
-    from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
+    from cw_snapshot.coordinator.cluster.caches.replication import Replication
+    from cw_snapshot.coordinator.node.phases.take import TakeParticipant
+    from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
 
 
 class ClusterSnapshotError(CwError):
@@ -134,7 +134,7 @@ class LocalExecutor(Executor):
         return job_lock(self.store.lock_path(job), job)
 
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
-        from cw_snapshot.snapshot.cost.tree_size import count_sockets  # imports numpy
+        from cw_snapshot.snapshot.preflight.prediction.tree_size import count_sockets  # imports numpy
 
         return count_sockets(root or self.store.running(job).root_pid)
 
@@ -181,7 +181,7 @@ class LocalExecutor(Executor):
         if self._cache is None:
             return None
         from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
-        from cw_snapshot.coordinator.cluster.replication import Replication
+        from cw_snapshot.coordinator.cluster.caches.replication import Replication
 
         assert self.op is not None
         try:

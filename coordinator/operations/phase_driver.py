@@ -11,6 +11,7 @@ from datetime import timedelta
 from itertools import pairwise
 from typing import cast
 
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, RESTORE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseKey, ResultT
@@ -23,7 +24,6 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]

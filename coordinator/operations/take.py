@@ -8,10 +8,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
 
-from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, choose_groups
+from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
-from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
-from cw_snapshot.coordinator.node.operations.take_errors import (
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
+from cw_snapshot.coordinator.node.phases.take_errors import (
     CommitTooLargeError,
     NotEndedError,
     TakeAbortedError,
@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.node.operations.take_errors import (
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
@@ -30,9 +31,8 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of, summar
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
-from cw_snapshot.coordinator.records.jobs.local import check_name
-from cw_snapshot.coordinator.records.operation_records import read_recoverable
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals
+from cw_snapshot.coordinator.state.jobs.local import check_name
+from cw_snapshot.coordinator.state.operation_records import read_recoverable
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository

@@ -2,5 +2,6 @@
 
 Start with `runner`, the main loop. `config` reads the policy file, `schedule` computes when a job is due,
 `jobs` finds the running jobs, `tasks` runs the commands, and `healing` decides to recover or migrate a job.
-`election` chooses the leader among a cluster's runners. See docs/internals/policy.md.
+`election` chooses the leader among a cluster's runners, and `goodput` estimates what a policy saves.
+See docs/internals/policy.md.
 """

@@ -13,13 +13,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from uuid import uuid4
 
-from cw_snapshot.coordinator.cluster_store.interface import (
-    ClusterStore,
-    ClusterStoreUnreachableError,
-    Document,
-    StoreConflictError,
-)
-from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import rules_of
 from cw_snapshot.coordinator.policy.jobs.documents import (
@@ -27,10 +21,16 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
     PolicyStateStorage,
     SharedPolicyState,
 )
-from cw_snapshot.coordinator.records.leader import HOLD, KEY
-from cw_snapshot.coordinator.records.operation_records import host
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError, StateDamagedError, read_json, write_json
+from cw_snapshot.coordinator.state.directory import BusyError, StateDamagedError, read_json, write_json
+from cw_snapshot.coordinator.state.leader import HOLD, KEY
+from cw_snapshot.coordinator.state.operation_records import host
+from cw_snapshot.coordinator.state.store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    StoreConflictError,
+)
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError
 
 SCHEMA = "cw-snapshot/policy-leader/1"

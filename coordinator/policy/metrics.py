@@ -15,7 +15,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, LatestVerdict
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor

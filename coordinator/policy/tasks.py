@@ -16,16 +16,16 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
-from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
-from cw_snapshot.coordinator.records.requester import VIA
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.leader import TERM, NotLeaderError
+from cw_snapshot.coordinator.state.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 from cw_snapshot.storage.catalog.owners import latest

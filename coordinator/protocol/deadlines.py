@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, RestoreLimits, TakeLimits
+from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, RestoreLimits, TakeLimits
 
 _SECOND = timedelta(seconds=1)
 
@@ -45,7 +45,7 @@ job's files, or ask the store for every pack of the previous snapshot.
 """
 GPU = 1800 * _SECOND
 """Time for the GPU memory of all nodes to reach the host, or to return. It only catches hangs: each node has
-a shorter limit for its own copy (snapshot/timing.py).
+a shorter limit for its own copy (snapshot/kernel/timing.py).
 """
 HOLD = 300 * _SECOND
 """How long a half-restored, stopped tree waits for the job's other trees before its node kills it. The wait
@@ -102,7 +102,7 @@ answer.
 """
 HURRIED_ABORT = 0.3 * _SECOND
 """How long a recovery gives a take or migration that is stuck on a dead node to abort. Then it interrupts
-that operation's cleanup (coordinator/signals.py).
+that operation's cleanup (coordinator/host/signals.py).
 """
 _CONNECTION = _SECOND / 1000
 """The time that each TCP connection of a tree adds to the limits for dumping and restoring that tree. criu

@@ -3,7 +3,7 @@ outcome. It asks the *deciding node*, the one destination that records it.
 
 Question and answer are one UDP datagram each, at the address and port of the deciding node's agent, signed
 with a key of this migration. An outcome never changes, so loss, repeats and replays do no harm. The outcome
-is written in coordinator/node/migration/commit.py.
+is written in coordinator/node/phases/migration/commit.py.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
 
 from cw_snapshot._certificates import hosts_of, is_signed_by
-from cw_snapshot.coordinator.input_files import KEY
-from cw_snapshot.coordinator.trusted_paths import check_file, warn_once
+from cw_snapshot.coordinator.config.input_files import KEY
+from cw_snapshot.coordinator.host.trusted_paths import check_file, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 

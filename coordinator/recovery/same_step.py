@@ -17,6 +17,7 @@ from threading import Thread
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusal
+from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
@@ -26,8 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
 )
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.signals import causing_signal, raise_if_interrupted
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.storage.format.commit import Commit

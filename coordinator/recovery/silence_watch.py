@@ -17,13 +17,18 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesQuestion, OlderCopy
-from cw_snapshot.coordinator.records.jobs import running_findings
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text, tree_store
-from cw_snapshot.coordinator.records.liveness import process_alive
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_typed, write_json
+from cw_snapshot.coordinator.state.directory import (
+    StateDamagedError,
+    make_private_dir,
+    read_typed,
+    write_json,
+)
+from cw_snapshot.coordinator.state.jobs import running_findings
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, now_text, tree_store
+from cw_snapshot.coordinator.state.liveness import process_alive
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs

@@ -12,8 +12,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.trusted_paths import check_file
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState
-from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError
 
 OFF_SECONDS = 30.0

@@ -10,14 +10,16 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from cw_snapshot.coordinator.cluster_store.opening import kubernetes_api
+from cw_snapshot.coordinator.config.settings import Settings, with_container_strictness
+from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.ids import shorten_id
-from cw_snapshot.coordinator.records.jobs.local import (
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
+from cw_snapshot.coordinator.state.jobs.ids import shorten_id
+from cw_snapshot.coordinator.state.jobs.local import (
     ARRIVING,
     JobNotFoundError,
     JobStore,
@@ -26,13 +28,11 @@ from cw_snapshot.coordinator.records.jobs.local import (
     tree_store,
     tree_stores,
 )
-from cw_snapshot.coordinator.records.jobs.rollback_marks import has_stayed
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
-from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
-from cw_snapshot.coordinator.records.liveness import lock_is_held
-from cw_snapshot.coordinator.settings import Settings, with_container_strictness
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
-from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
+from cw_snapshot.coordinator.state.jobs.rollback_marks import has_stayed
+from cw_snapshot.coordinator.state.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
+from cw_snapshot.coordinator.state.jobs.start_findings import to_record, warnings
+from cw_snapshot.coordinator.state.liveness import lock_is_held
+from cw_snapshot.coordinator.state.store.opening import kubernetes_api
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
@@ -90,7 +90,10 @@ class StandbyClient:
     def report_restore(self, snapshot: str) -> None:
         """If the container is in a pod, post an Event that says that its tree was restored."""
         if self.container.pod:
-            from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event  # slow to import
+            from cw_snapshot.coordinator.schedulers.kubernetes.events import (  # slow to import
+                EventReason,
+                post_event,
+            )
 
             reason = EventReason.ROLLED_BACK if self.stayed else EventReason.RESTORED
             text = f"Rank {self.tree} of {self.job} goes on from snapshot {snapshot}"

@@ -21,11 +21,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hook
-from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
@@ -34,13 +33,13 @@ from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.recovery.resume.attempts import (
+    RETRY_LATER,
+    NotResumedError,
+    ResumeResult,
+    resume,
+)
 from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
-from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, NotResumedError, ResumeResult, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.arrival import ArrivalWatch
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
@@ -49,19 +48,25 @@ from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.coordinator.state import job_lock
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.state.jobs import start_findings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.local import new_record, now_text
+from cw_snapshot.coordinator.state.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
-from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
 from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+    from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
 
 _MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
 _LEASE_WAITS = {"no-majority", "no-lease", "lease-held"}

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.kubernetes.dead_nodes import why_not_dead
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
+from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8

@@ -9,17 +9,17 @@ import os
 import shutil
 from pathlib import Path
 
-from cw_snapshot.coordinator.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.config.open_repository import repository_url
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
+from cw_snapshot.coordinator.node.quotas.slots import SlotLimit
 from cw_snapshot.coordinator.node.same_step.injection import publish_hook
-from cw_snapshot.coordinator.open_repository import repository_url
-from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.recovery.silence_watch import start_watch
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.connections import SocketLimits
-from cw_snapshot.coordinator.shares.slots import SlotLimit
 from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.standbys import builds_registry
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds, build_name

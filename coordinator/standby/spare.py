@@ -15,15 +15,15 @@ from enum import Enum, auto
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, describe_nodes_patiently
 from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, standbys_in
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, ContainerQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
-from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
+from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.state.jobs.standbys import Standby
 from cw_snapshot.errors import CwError
 
 

@@ -108,7 +108,7 @@ static int signal_of(const char *name)
 	wrong("--on-signal takes USR1, USR2, TERM, HUP, INT, XCPU or WINCH, not ", name);
 }
 
-/* Reads what parse_duration of coordinator/settings.py does; 0 for anything else. */
+/* Reads what parse_duration of coordinator/config/settings.py does; 0 for anything else. */
 static double seconds_of(const char *text)
 {
 	static const struct { const char *name; double seconds; } units[] = {

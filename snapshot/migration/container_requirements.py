@@ -9,16 +9,16 @@ from contextlib import suppress
 from typing import Any
 
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
-from cw_snapshot.snapshot.cost.predict import TreeSize
-from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.metadata import privileges
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
+from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.runtimes.container import Container
 

@@ -14,11 +14,11 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.image_edits import repairs, skeleton
+from cw_snapshot.snapshot.images.edits import repairs, skeleton
+from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal, ShadowState
-from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.migration.address_space import AddressSpace
 from cw_snapshot.snapshot.migration.image_bundle import ImageBundle, read_images
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu import pending_memory
 from cw_snapshot.snapshot.gpu.backend import NoGpu
 from cw_snapshot.snapshot.migration.dumps import FinalDump
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 

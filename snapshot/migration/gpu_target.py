@@ -7,10 +7,11 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from cw_snapshot.snapshot import monitors
+from cw_snapshot.snapshot.gpu import monitors
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.restore.gpu_restore import (
     THREADS_LIMIT,
@@ -19,7 +20,6 @@ from cw_snapshot.snapshot.restore.gpu_restore import (
     driver_threads,
 )
 from cw_snapshot.snapshot.take.gpu_take import PREPARE
-from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 
 
 class TargetGpus:

@@ -11,15 +11,15 @@ from collections.abc import Collection
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.guard import Guard, claim_tree, stop_guarded
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.tcp.drain import refuse_awaited_by
-from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
-from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
-from cw_snapshot.snapshot.work_folder import WorkFolder
+from cw_snapshot.snapshot.network.tcp.drain import refuse_awaited_by
+from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
+from cw_snapshot.snapshot.process.guard import Guard, claim_tree, stop_guarded
 
 
 class PausedPeer:

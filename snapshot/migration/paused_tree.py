@@ -20,7 +20,6 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.container.changes_restore import mark_used
-from cw_snapshot.snapshot.guard import Guard
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user
@@ -31,6 +30,7 @@ from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
 from cw_snapshot.snapshot.network import lock, netns
 from cw_snapshot.snapshot.network.translation.route_records import top_process
+from cw_snapshot.snapshot.process.guard import Guard
 from cw_snapshot.snapshot.runtimes import lookup
 
 _POLL = 0.0005

@@ -16,6 +16,7 @@ from pathlib import PurePosixPath
 
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.libraries.selection import DRIVER_FIX, is_driver
 from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, with_stat
 from cw_snapshot.snapshot.files.restore import projected_volumes
@@ -27,7 +28,6 @@ from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.libraries.selection import DRIVER_FIX, is_driver
 
 _LATER = "in the pause"
 """Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""

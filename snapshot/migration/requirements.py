@@ -11,20 +11,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files.libraries.take import predicted_copies
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, is_volatile
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import rdma
+from cw_snapshot.snapshot.images.metadata import platform_info
+from cw_snapshot.snapshot.images.metadata.describe import live_sockets
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, stat_path
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.take import predicted_copies
-from cw_snapshot.snapshot.metadata import platform_info
-from cw_snapshot.snapshot.metadata.describe import live_sockets
+from cw_snapshot.snapshot.kernel.work_folder import PARENT
 from cw_snapshot.snapshot.migration import read_files
 from cw_snapshot.snapshot.migration.target_files import may_be_shared
 from cw_snapshot.snapshot.network import bound_ports
@@ -32,10 +32,10 @@ from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight.job import headroom
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.process.attributes.capture import tuning_of
+from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
 from cw_snapshot.snapshot.restore.gpu_restore import check_gpus
-from cw_snapshot.snapshot.tuning.capture import tuning_of
-from cw_snapshot.snapshot.tuning.restore import RestoredTuning
-from cw_snapshot.snapshot.work_folder import PARENT
 
 _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}

@@ -18,15 +18,14 @@ from typing import Any, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost import tree_size
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.timing import TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
@@ -41,8 +40,9 @@ from cw_snapshot.snapshot.migration.sender import PageSender
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
-from cw_snapshot.snapshot.timing import TakeLimits
 
 _T = TypeVar("_T")
 

@@ -18,8 +18,8 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.descriptors import needs, node_findings
 from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.descriptors import needs, node_findings
 from cw_snapshot.snapshot.files.restore.file_changes import backup_name
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take.required_paths import PathKind
@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.findings import merge_similar, refusals
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path
-from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.batches import (
@@ -44,10 +44,10 @@ from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.target_files import TargetFiles, raise_if_refused
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
-from cw_snapshot.snapshot.timing import RestoreLimits
 
 
 class TargetStoppedWaitingError(CwError):

@@ -2,6 +2,6 @@
 their packets while the job is being restored or migrated.
 
 Start at `addresses.py` and `lock.py` for a restore, and at `routes.py` for a migration. `translation/` has
-the nftables rules and records that redirect old addresses, and `nccl/` sends commands to our NCCL libraries
-in the job's processes.
+the nftables rules and records that redirect old addresses, `tcp/` has the connections that criu can't keep,
+and `unix/` the unix sockets.
 """

@@ -19,7 +19,8 @@ _FINISHED = (tcp_diag.TcpState.FIN_WAIT2, tcp_diag.TcpState.TIME_WAIT)
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     """Yield a refusal for each TCP or UDP socket of the job that can't be bound in our network namespace.
 
-    :param sockets: as :func:`cw_snapshot.snapshot.metadata.describe.sockets` recorded them at the take.
+    :param sockets: as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` recorded them at the
+        take.
     """
     bound = (s for s in sockets if s["kind"] == "udp" or (s["kind"] == "tcp" and s["state"] in _UNCONNECTED))
     wanted = {(s["kind"], s["local"]) for s in bound if not s["local"].endswith(":0")}

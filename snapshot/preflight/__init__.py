@@ -2,5 +2,6 @@
 job.
 
 `start/` checks a job when it starts, `job/` and `gpu/` before a take, and `restorability.py` during it.
-`machine/` has the checks of `doctor`. Start at `job/job_checks.py`.
+`machine/` has the checks of `doctor`, and `prediction/` predicts a take's pause. Start at
+`job/job_checks.py`.
 """

@@ -9,9 +9,9 @@ from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
 
 
 def findings(

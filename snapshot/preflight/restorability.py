@@ -37,11 +37,11 @@ from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
 from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.images.metadata import describe, platform_info
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
-from cw_snapshot.snapshot.metadata import describe, platform_info
 from cw_snapshot.snapshot.preflight import access_findings
 from cw_snapshot.snapshot.runtimes import lookup
 

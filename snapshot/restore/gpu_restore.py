@@ -17,13 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import monitors
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
-from cw_snapshot.snapshot.gpu import rdma
+from cw_snapshot.snapshot.gpu import monitors, rdma
 from cw_snapshot.snapshot.gpu.backend import (
     DriverFeature,
     GpuBackend,
@@ -37,10 +36,10 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, guess_job_gpus, name_unhealthy, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
+from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.restore.arena_restore import RestoredArenas
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
-from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 
 THREADS_LIMIT = timedelta(seconds=10)
 _POLL_SECONDS = 0.5

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.descriptors import locks as held_locks
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
@@ -15,6 +14,8 @@ from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
+from cw_snapshot.snapshot.files.descriptors import locks as held_locks
+from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import missing_paths, own_files, projected_volumes
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
@@ -23,12 +24,11 @@ from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, F
 from cw_snapshot.snapshot.files.special import ghosts, watches
 from cw_snapshot.snapshot.files.take import required_paths
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.image_edits import repairs
+from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.libraries.restore import LibraryCopies
-from cw_snapshot.snapshot.unix import datagram_peers
+from cw_snapshot.snapshot.network.unix import datagram_peers
 
 
 class RestoredFiles:

@@ -16,7 +16,6 @@ from typing import Any
 
 from cw_snapshot._system.libc import pidfd_getfd
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.containers import confinement, mount_checks, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
 from cw_snapshot.snapshot.containers.namespaces import Namespace, root_of
@@ -26,17 +25,18 @@ from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, refusal
-from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.images.edits import skeleton
+from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import lsm, rights, symlink_ban
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.launch import LaunchedTree
-from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.network.netns import network_at
 from cw_snapshot.snapshot.preflight.machine import label_findings
+from cw_snapshot.snapshot.process import launch
+from cw_snapshot.snapshot.process.attributes import inherited
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.runtimes import lookup
-from cw_snapshot.snapshot.tuning import inherited
 
 _JOINED = ("ipc", "uts", "net", "cgroup", "pid")
 

@@ -30,20 +30,36 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.descriptors import folder_positions, locks, needs, node_findings, posix_locks
 from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.descriptors import folder_positions, locks, needs, node_findings, posix_locks
+from cw_snapshot.snapshot.files.job_log import log_pipe
+from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies, missed_updates
+from cw_snapshot.snapshot.files.proc_sys.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.guard import Guard
-from cw_snapshot.snapshot.image_edits import large_mappings, skeleton
+from cw_snapshot.snapshot.images.edits import large_mappings, skeleton
+from cw_snapshot.snapshot.images.metadata import platform_info, privileges
+from cw_snapshot.snapshot.images.metadata.describe import init_variables
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
-from cw_snapshot.snapshot.launch import (
+from cw_snapshot.snapshot.kernel.timing import RestoreLimits
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
+from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.memory.staging import mappings
+from cw_snapshot.snapshot.memory.staging.family_staging import StagedFamily
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
+from cw_snapshot.snapshot.network import bound_ports
+from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
+from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS, InheritedSettings
+from cw_snapshot.snapshot.process.attributes.restore import NumaPlacingSink, RestoredTuning
+from cw_snapshot.snapshot.process.guard import Guard
+from cw_snapshot.snapshot.process.launch import (
     OFFERED_STDIO,
     LaunchedTree,
     host_pid,
@@ -52,25 +68,9 @@ from cw_snapshot.snapshot.launch import (
     stopped_tree,
     wait_for_exit,
 )
-from cw_snapshot.snapshot.libraries.restore import LibraryCopies, missed_updates
-from cw_snapshot.snapshot.memory.pages import ProcessSink
-from cw_snapshot.snapshot.memory.staging import mappings
-from cw_snapshot.snapshot.memory.staging.family_staging import StagedFamily
-from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
-from cw_snapshot.snapshot.metadata import platform_info, privileges
-from cw_snapshot.snapshot.metadata.describe import init_variables
-from cw_snapshot.snapshot.network import bound_ports
-from cw_snapshot.snapshot.network import lock as network_lock
-from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
-from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.restore.errors import raise_if_refused as _refuse
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.restore.target import restore_target
-from cw_snapshot.snapshot.tcp import resets
-from cw_snapshot.snapshot.timing import RestoreLimits
-from cw_snapshot.snapshot.tuning.inherited import DEFAULT_SETTINGS, InheritedSettings
-from cw_snapshot.snapshot.tuning.restore import NumaPlacingSink, RestoredTuning
-from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
 
@@ -78,7 +78,7 @@ _NOWHERE = Path(os.devnull)
 class TreeRestore:
     """Restores one tree once. The module's docstring lists the phases.
 
-    :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
+    :param metadata: what :func:`cw_snapshot.snapshot.images.metadata.describe.metadata` wrote at the take.
     :param name: this restore's name, unique on the node; names its work folder.
     :param log: the file that gets the job's stdout and stderr if they were pipes to a process outside it.
     :param status: file that cw-init writes when the job has ended.

@@ -20,15 +20,15 @@ from typing import Any
 from cw_snapshot._system.libc import enter_mount_namespace
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.proc_sys.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.files.records import absolute
 from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.images.edits import skeleton
 from cw_snapshot.snapshot.kernel.access import symlink_ban
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.restore.gpu_restore import restore_class
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 

@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.criu.session import (
     start_criu,
 )
 from cw_snapshot.snapshot.files.special.deleted_links import LINKS_FILE
-from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.images.edits import daemon_caches
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_path
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces

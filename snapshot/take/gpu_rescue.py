@@ -17,12 +17,12 @@ from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
 from cw_snapshot.snapshot.gpu.forks import has_driver_thread
-from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.work_folder import registration_lock
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.timing import gpu_copy_limit
-from cw_snapshot.snapshot.work_folder import registration_lock
+from cw_snapshot.snapshot.process.guard import check_no_overlap
 
 
 class GpuHeldError(CwError):

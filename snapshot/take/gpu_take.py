@@ -22,7 +22,6 @@ from functools import cached_property
 from typing import Any
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import forks, rdma
@@ -39,15 +38,16 @@ from cw_snapshot.snapshot.gpu.backend import (
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
-from cw_snapshot.snapshot.guard import check_no_overlap
+from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
-from cw_snapshot.snapshot.monitors import TreeMonitors
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.preflight.gpu import driver_findings, gpu_findings, nccl_findings, sharing_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
+from cw_snapshot.snapshot.process.guard import check_no_overlap
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.timing import PauseTimes, gpu_copy_limit
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)

@@ -12,13 +12,16 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
-from cw_snapshot.snapshot.descriptors import folder_positions
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.container import standby_libraries
 from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.descriptors import folder_positions
+from cw_snapshot.snapshot.files.job_log import log_pipe
+from cw_snapshot.snapshot.files.libraries.restore import lacks_folder
+from cw_snapshot.snapshot.files.libraries.take import LibrarySource, TakenLibraries
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.files.take import closed_files, own_inputs, required_paths
@@ -28,14 +31,11 @@ from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.images.metadata import privileges
+from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
-from cw_snapshot.snapshot.libraries.restore import lacks_folder
-from cw_snapshot.snapshot.libraries.take import LibrarySource, TakenLibraries
-from cw_snapshot.snapshot.metadata import privileges
-from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
-from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 

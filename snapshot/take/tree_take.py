@@ -26,19 +26,20 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.descriptors import image_findings, needs
 from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.descriptors import image_findings, needs
+from cw_snapshot.snapshot.files.libraries.budget import BUDGET
+from cw_snapshot.snapshot.files.libraries.take import LibrarySource
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.guard import Guard, claim_tree, repair_job, stop_for_dump
-from cw_snapshot.snapshot.image_edits import repairs, skeleton
+from cw_snapshot.snapshot.images.edits import repairs, skeleton
+from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.budget import BUDGET
-from cw_snapshot.snapshot.libraries.take import LibrarySource
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.memory.shadows.journal import (
@@ -52,19 +53,18 @@ from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeSt
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
-from cw_snapshot.snapshot.metadata import describe
+from cw_snapshot.snapshot.network.tcp.drain import AcceptQueueDrain
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings, waiting_init
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
+from cw_snapshot.snapshot.process.attributes.capture import TuningCapture
+from cw_snapshot.snapshot.process.guard import Guard, claim_tree, repair_job, stop_for_dump
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
-from cw_snapshot.snapshot.tcp.drain import AcceptQueueDrain
-from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
-from cw_snapshot.snapshot.tuning.capture import TuningCapture
-from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
 """Extra entries in the table that records the shadows, for processes that start between preflight and the

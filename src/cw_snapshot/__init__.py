@@ -28,7 +28,7 @@ __all__ = [
 _HOMES = {
     "_calls": ("jobs", "restore", "snapshots", "take"),
     "_types": ("Job", "Options", "Snapshot"),
-    "coordinator.lead.reports": ("RestoreReport", "TakeReport"),
+    "coordinator.operations.reports": ("RestoreReport", "TakeReport"),
     "errors": ("CwError", "ExitCode"),
     "snapshot.findings": ("Finding",),
     "storage.errors": ("SnapshotNotFoundError",),
@@ -37,7 +37,7 @@ _HOMES = {
 if TYPE_CHECKING:
     from cw_snapshot._calls import jobs, restore, snapshots, take
     from cw_snapshot._types import Job, Options, Snapshot
-    from cw_snapshot.coordinator.lead.reports import RestoreReport, TakeReport
+    from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
     from cw_snapshot.errors import CwError, ExitCode
     from cw_snapshot.snapshot.findings import Finding
     from cw_snapshot.storage.errors import SnapshotNotFoundError

@@ -21,7 +21,7 @@ from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.reports import RestoreReport, TakeReport
+    from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
 
 _Row = TypeVar("_Row", Job, Snapshot)
 _log = logging.getLogger("cw_snapshot")

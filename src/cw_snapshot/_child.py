@@ -17,7 +17,7 @@ def main() -> int:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     gc.disable()  # as in cli/entry.py
     from cw_snapshot.cli.main import run
-    from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
+    from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 
     forbid_core_dumps()
     with os.fdopen(os.dup(1), "wb") as answer:

@@ -11,13 +11,13 @@ from pathlib import Path
 _WAITS = """
 import os, signal, sys, time
 from pathlib import Path
-from cw_snapshot.coordinator import signals
-from cw_snapshot.coordinator.records.operations import publisher
-from cw_snapshot.coordinator.records.operations.recording import operation
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, defer_signals, interruptible
-from cw_snapshot.coordinator.signals import recovery_signals
-from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
+from cw_snapshot.coordinator.host import signals
+from cw_snapshot.coordinator.state.operations import publisher
+from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, interruptible
+from cw_snapshot.coordinator.host.signals import recovery_signals
+from cw_snapshot.coordinator.node.phases.take_errors import TakeAbortedError
 
 # A busy machine needs time to record the outcome before a recovery's next signal, and to publish it.
 signals._RECOVERY_PAUSES = (10.0,) * len(signals._RECOVERY_PAUSES)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.lab import certificates
 from tests.cli.conftest import Run
 

@@ -10,11 +10,11 @@ import pytest
 
 from cw_snapshot.cli import doctor_cmd
 from cw_snapshot.cli.doctor_cmd import as_finding, exit_code
-from cw_snapshot.coordinator.node.operations.cleanup import Leftover
+from cw_snapshot.coordinator.node.phases.cleanup import Leftover
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.guard import JobHarmedError
 from cw_snapshot.snapshot.preflight.machine import rdma_checks
+from cw_snapshot.snapshot.process.guard import JobHarmedError
 from tests.cli.conftest import Run
 
 

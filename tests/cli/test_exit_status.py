@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.cli.base.command import CliCommand
 from cw_snapshot.cli.main import main
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.state.jobs.local import JobRecord
 from tests.cli.conftest import Run
 
 ON_REPOSITORIES = (
@@ -104,6 +104,6 @@ def test_users(ends: Ends, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, word
     own = words in ON_REPOSITORIES and words[0] not in ("restore", "resume-or-run", "policy")
     ends(words, 6 if own else 9)
     (machine := tmp_path / "machine.yaml").write_text(f"repository: {tmp_path / 'machine'}\n")
-    monkeypatch.setattr("cw_snapshot.coordinator.settings.CONFIG_FILE", str(machine))
+    monkeypatch.setattr("cw_snapshot.coordinator.config.settings.CONFIG_FILE", str(machine))
     monkeypatch.delenv("CW_SNAPSHOT_REPOSITORY")
     ends(words, 9)

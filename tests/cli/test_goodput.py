@@ -13,9 +13,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.goodput import models
-from cw_snapshot.coordinator.goodput.examples import EXAMPLES
-from cw_snapshot.coordinator.goodput.inputs import GoodputInputsError, parse_inputs
+from cw_snapshot.coordinator.policy.goodput import models
+from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
+from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputsError, parse_inputs
 from tests.cli.conftest import Run
 
 GOODPUT = ("policy", "explain", "--goodput")

@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator import gpu_check
-from cw_snapshot.coordinator.gpu_check import check
-from cw_snapshot.coordinator.gpu_check.other_gpu import equal_pair
-from cw_snapshot.coordinator.gpu_check.programs.cuda_calls import PART
-from cw_snapshot.coordinator.gpu_check.programs.gpu_job import allocation_sizes
-from cw_snapshot.coordinator.gpu_check.questions import QUESTIONS, CheckStep, answers
-from cw_snapshot.coordinator.gpu_check.verdicts import StepFailedError
+from cw_snapshot.coordinator.admin import gpu_check
+from cw_snapshot.coordinator.admin.gpu_check import check
+from cw_snapshot.coordinator.admin.gpu_check.other_gpu import equal_pair
+from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART
+from cw_snapshot.coordinator.admin.gpu_check.programs.gpu_job import allocation_sizes
+from cw_snapshot.coordinator.admin.gpu_check.questions import QUESTIONS, CheckStep, answers
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from tests.cli.conftest import Run

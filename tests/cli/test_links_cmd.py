@@ -16,13 +16,13 @@ import pytest
 from cw_snapshot.cli import links_cmd
 from cw_snapshot.cli.base.user_rules import OnlyForRootError, check
 from cw_snapshot.cli.main import main
-from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler
-from cw_snapshot.coordinator.fabric import monitor
+from cw_snapshot.coordinator.diagnostics.fabric import monitor
+from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
 from cw_snapshot.coordinator.node.topics import FOR_USERS
 from cw_snapshot.coordinator.protocol.messages.probes import PROBE_READ
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.files.records import FileRecord
 from tests.cli.conftest import Run
 from tests.engine import eventually

@@ -12,15 +12,15 @@ import pytest
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.cli.status_page.audit_page import headline, render
-from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
-from cw_snapshot.coordinator.diagnostics.link_test import round_seconds
-from cw_snapshot.coordinator.fabric import audit, audit_findings
-from cw_snapshot.coordinator.fabric.audit import AuditTooShortError, NetworkAudit, require_time
-from cw_snapshot.coordinator.fabric.plan import routed_networks
-from cw_snapshot.coordinator.fabric.verdict import FabricFault, FabricLink, NetworkVerdict
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric import audit, audit_findings
+from cw_snapshot.coordinator.diagnostics.fabric.audit import AuditTooShortError, NetworkAudit, require_time
+from cw_snapshot.coordinator.diagnostics.fabric.plan import routed_networks
+from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault, FabricLink, NetworkVerdict
+from cw_snapshot.coordinator.diagnostics.links.bandwidth import round_seconds
+from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
 from cw_snapshot.coordinator.node.monitoring import machine_checkup
 from cw_snapshot.coordinator.node.topics import UnknownTopicError
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 LINK = FabricLink("spine2", "leaf1", "switches", "10.0.0.1")

@@ -10,11 +10,11 @@ from itertools import pairwise
 import pytest
 
 from cw_snapshot.cli.status_page.page import render
-from cw_snapshot.coordinator.cluster_store.interface import StoreHealth
-from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, OutageReport
-from cw_snapshot.coordinator.inspect.overview import StatusOverview
-from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
+from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
+from cw_snapshot.coordinator.state.store.interface import StoreHealth
 from tests.browser import chromium
 from tests.fabric_verdicts import verdict
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.upload import share_memory
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases.upload import share_memory
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
 from cw_snapshot.storage.format.commit import Commit

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import io
-import pickle
 from typing import Any
 
 from cw_snapshot.cli.base import result_pickles
-from cw_snapshot.coordinator.lead.reports import RestoreReport, TakeReport
-from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
+from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
 from cw_snapshot.errors import ExitCode, LimitError
+from cw_snapshot.legacy.pickles import ReleasedUnpickler
 
 
-class ReleasedClient(pickle.Unpickler):
+class ReleasedClient(ReleasedUnpickler):
     def find_class(self, module: str, name: str) -> Any:
         unmoved = ("coordinator.lead.reports", "coordinator.protocol.wire.remote_errors", "snapshot.findings")
         ours = module.removeprefix("cw_snapshot.")

@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 import pytest
 
 from cw_snapshot.cli.show_cmd import _print_tree
-from cw_snapshot.coordinator.inspect.tree_document import tree_document
-from cw_snapshot.coordinator.redaction import Redactor
+from cw_snapshot.coordinator.admin.status.tree_document import tree_document
+from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import NodeManifest
 from cw_snapshot.storage.write.broker import LocalBroker

@@ -10,11 +10,11 @@ import pytest
 
 from cw_snapshot.cli.base.take_output import print_tree_plan, print_tree_report
 from cw_snapshot.cli.take_cmd import pause_warning
-from cw_snapshot.coordinator.node.operations.take_report import CollapseReport, TreeTakeReport
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.snapshot.cost.collapse import CollapseResult
-from cw_snapshot.snapshot.cost.predict import (
+from cw_snapshot.coordinator.node.phases.take_report import CollapseReport, TreeTakeReport
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.snapshot.preflight.prediction.collapse import CollapseResult
+from cw_snapshot.snapshot.preflight.prediction.predict import (
     Calibration,
     ForkSize,
     MeasuredRates,

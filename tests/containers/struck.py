@@ -40,7 +40,7 @@ def be_attendant(connection: socket.socket) -> None:
     kind, send = moment.partition(":")[0], client.send
     client.send = lambda to, message: (strike(f"send:{message.split()[0]}"), send(to, message))
     if kind in ("take", "restore"):
-        from cw_snapshot.coordinator.node.operations import restore, take
+        from cw_snapshot.coordinator.node.phases import restore, take
 
         work = take.TakeParticipant if kind == "take" else restore.RestoreParticipant
         do = work.run_phase

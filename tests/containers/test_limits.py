@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
+from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from tests.containers.runtimes import Podman

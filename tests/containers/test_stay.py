@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.rollback_trees import describe
 from cw_snapshot.coordinator.recovery.container_loss import ContainerTree, assess_containers
-from cw_snapshot.coordinator.settings import Settings
 from tests.containers.lost_nodes import Ranks
 from tests.engine import eventually
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401

@@ -23,8 +23,9 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
-from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.node.worker import OperationWorker
 from cw_snapshot.coordinator.operations import failures
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
@@ -42,18 +43,17 @@ from cw_snapshot.coordinator.protocol.transport import InboxMessage, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
-from cw_snapshot.coordinator.records.jobs.local import JobStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import process_info, procfs, tree
+from cw_snapshot.snapshot.kernel.timing import PauseTimes
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.restore import gpu_restore
 from cw_snapshot.snapshot.take import gpu_take
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.timing import PauseTimes
 from tests import fake_gpu
 from tests.engine import eventually, whole_lines
 from tests.fake_gpu import GPU, KIB

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster_file import (
+from cw_snapshot.coordinator.config.cluster_file import (
     SCHEMA,
     STORE_SCHEMA,
     ClusterFile,
@@ -120,7 +120,7 @@ def test_syntax_errors_name_their_cause(text: str, why: str) -> None:
 
 
 def test_it_imports_nothing_slow() -> None:
-    program = "import sys, cw_snapshot.coordinator.cluster_file; print(*sys.modules)"
+    program = "import sys, cw_snapshot.coordinator.config.cluster_file; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"grpc", "pydantic", "cryptography", "numpy"} & set(modules)
 

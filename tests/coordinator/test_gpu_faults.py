@@ -18,17 +18,17 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Phase
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.backend import NoGpu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuMemoryGoneError
-from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.process.guard import TreeBusyError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.coordinator.gpu_nodes import GpuNodes, Take, installed, kill_cw_gpu, lives, lost, violations
 from tests.engine import COMMAND, eventually

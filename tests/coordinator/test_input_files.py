@@ -13,13 +13,13 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.input_files import MAX_DEPTH, read_cluster_file
-from cw_snapshot.coordinator.strict_yaml import YamlError, read_yaml
+from cw_snapshot.coordinator.config.input_files import MAX_DEPTH, read_cluster_file
+from cw_snapshot.coordinator.config.strict_yaml import YamlError, read_yaml
 
 READ = """
 import sys; from pathlib import Path
-from cw_snapshot.coordinator import open_repository as opening, settings
-from cw_snapshot.coordinator.goodput.inputs import read_inputs
+from cw_snapshot.coordinator.config import open_repository as opening, settings
+from cw_snapshot.coordinator.policy.goodput.inputs import read_inputs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity as Identity

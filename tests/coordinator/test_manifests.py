@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository

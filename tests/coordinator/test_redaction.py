@@ -10,7 +10,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 
 SAFE = string.ascii_letters + string.digits + "-_.~+/=!$%^*(),;#?@:&"
 secrets = st.text(SAFE, min_size=8, max_size=60)

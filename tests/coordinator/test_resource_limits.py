@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from cw_snapshot.coordinator import resource_limits
-from cw_snapshot.coordinator.resource_limits import (
+from cw_snapshot.coordinator.host import resource_limits
+from cw_snapshot.coordinator.host.resource_limits import (
     LimitsTooLowError,
     callers_limits,
     raise_descriptor_limit,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.settings import SettingsError, load_settings, parse_duration, parse_size
+from cw_snapshot.coordinator.config.settings import SettingsError, load_settings, parse_duration, parse_size
 
 
 def test_later_sources_win(tmp_path: Path) -> None:

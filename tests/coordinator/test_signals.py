@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from cw_snapshot.coordinator.signals import (
+from cw_snapshot.coordinator.host.signals import (
     InterruptedBySignalError,
     causing_signal,
     defer_signals,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator import slurm_allocation
-from cw_snapshot.coordinator.slurm_allocation import (
+from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.host.slurm_allocation import (
     AllocationEndTimes,
     allocation_end,
     query_end_time,

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import SettingsError, load_settings
+from cw_snapshot.coordinator.config.strict_yaml import read_yaml
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy, read_policy
-from cw_snapshot.coordinator.settings import SettingsError, load_settings
-from cw_snapshot.coordinator.strict_yaml import read_yaml
 
 POLICY = """\
 version: 1

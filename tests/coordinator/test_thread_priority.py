@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cw_snapshot.coordinator import thread_priority
-from cw_snapshot.coordinator.thread_priority import NICE, SESSION_NICE, session_nice
+from cw_snapshot.coordinator.host import thread_priority
+from cw_snapshot.coordinator.host.thread_priority import NICE, SESSION_NICE, session_nice
 
 SESSION = """
 from pathlib import Path
-from cw_snapshot.coordinator.thread_priority import background_session
+from cw_snapshot.coordinator.host.thread_priority import background_session
 with background_session():
     print(Path("/proc/self/autogroup").read_text().split()[-1])
 print(Path("/proc/self/autogroup").read_text().split()[-1])

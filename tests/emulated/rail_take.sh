@@ -10,7 +10,7 @@ cw() {
 tell() {
     /opt/cw-snapshot/libexec/python3 -c '
 import sys
-from cw_snapshot.snapshot.network.nccl.plugin_control import request
+from cw_snapshot.snapshot.gpu.nccl.plugin_control import request
 assert all(request(int(pid), sys.argv[1]) for pid in sys.argv[2:])' "$1" $(pidof traffic)
 }
 

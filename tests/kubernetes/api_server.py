@@ -15,9 +15,9 @@ from typing import Any
 
 import yaml
 
-from cw_snapshot.coordinator.cluster_file import STORE_SCHEMA
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.lab import certificates
 from tests.kubernetes.cluster import PROGRAMS, until
 

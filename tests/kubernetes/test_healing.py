@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import yaml
 
-from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
-from cw_snapshot.coordinator.kubernetes.pods import MIGRATING, OUT_OF_SERVICE
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import CONTROLLER, INDEX
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, OUT_OF_SERVICE
 from tests.kubernetes.cluster import NODES, Kubernetes, until
 from tests.kubernetes.deployment import (
     DEPLOY,

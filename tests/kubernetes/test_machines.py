@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_file import STORE_SCHEMA
+from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
 from cw_snapshot.lab.labs import Lab
 from tests.engine import Engine
 from tests.kubernetes.api_server import ApiServer

@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
-from cw_snapshot.coordinator.cluster_store.kubernetes.objects import object_name
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.state.store.kubernetes.objects import object_name
 from cw_snapshot.snapshot.kernel import procfs
 from tests.kubernetes import images
 from tests.kubernetes.cluster import Kubernetes, until

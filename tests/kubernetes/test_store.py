@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.interface import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.state.directory import BusyError, StateDamagedError
+from cw_snapshot.coordinator.state.store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.cluster_store.kubernetes import holds, objects
-from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError, StateDamagedError
+from cw_snapshot.coordinator.state.store.kubernetes import holds, objects
+from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
 from tests.coordinator.cluster_store.contract import SharedStoreContract
 from tests.engine import eventually
 from tests.kubernetes.api_server import ApiServer

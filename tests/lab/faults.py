@@ -94,7 +94,7 @@ def slow_routes(seconds: float) -> None:
 def strike(victim: str, work: Any) -> bool:
     """Returns whether there was somebody to strike."""
     from cw_snapshot.lab.topology import MANAGEMENT
-    from cw_snapshot.snapshot.launch import host_pid
+    from cw_snapshot.snapshot.process.launch import host_pid
 
     try:
         match victim.partition("=")[0]:
@@ -173,7 +173,7 @@ _told: list[str] = []
 
 
 def _hang_store(pids: str) -> None:
-    from cw_snapshot.coordinator.cluster_store.etcd.client import EtcdClient
+    from cw_snapshot.coordinator.state.store.etcd.client import EtcdClient
 
     run = EtcdClient.run
 
@@ -277,7 +277,7 @@ def main(words: Sequence[str]) -> int:
         arrange_command(faults, rest[0], rest[1])
         cli.arguments = lambda: rest[2:]
     elif kind == "local":
-        from cw_snapshot.coordinator.node.operations.take import TakeParticipant
+        from cw_snapshot.coordinator.node.phases.take import TakeParticipant
 
         arrange(TakeParticipant, Path(faults), kind)
         cli.arguments = lambda: rest

@@ -15,7 +15,7 @@ import pytest
 
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.topology import MANAGEMENT
-from cw_snapshot.snapshot import work_folder
+from cw_snapshot.snapshot.kernel import work_folder
 from cw_snapshot.snapshot.memory.shadows import keeper
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster, is_spawner

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.cluster.agents import (
     Cluster,
     NodeUnreachableError,
 )
-from cw_snapshot.coordinator.cluster_file import ClusterFileError
+from cw_snapshot.coordinator.config.cluster_file import ClusterFileError
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
-from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
-from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
+from cw_snapshot.coordinator.config.settings import load_settings
 from tests.engine import Engine
 from tests.lab.caches import (
     cache_of,

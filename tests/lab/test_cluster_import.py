@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_file import SCHEMA
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

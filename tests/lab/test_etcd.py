@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.etcd import EtcdMissingError
 from tests.engine import Engine, alive, eventually
@@ -20,8 +20,8 @@ from tests.lab.conftest import MakeLab
 pytestmark = pytest.mark.lab
 _WRITE = """
 import os
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.config.settings import load_settings
 open_store(load_settings(os.environ, {})).put("from.json", {"node": "n1"}, None)
 """
 

@@ -15,8 +15,8 @@ from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 

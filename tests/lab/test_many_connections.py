@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
-from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import eventually
 from tests.lab.cluster import Cluster
 

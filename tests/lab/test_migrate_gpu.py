@@ -14,7 +14,7 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
 from cw_snapshot.lab import agents
-from cw_snapshot.snapshot.network.nccl.control import NcclRanks
+from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from tests import real_nccl
 from tests.engine import Engine
 from tests.fake_gpu import GPU, OTHER_GPU

@@ -15,8 +15,8 @@ import pytest
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot import native
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from tests import real_nccl
 from tests.build import compile_c
 from tests.engine import Engine, eventually

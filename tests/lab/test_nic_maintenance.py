@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import net_chaos
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 from tests.lab.test_links import links, talk

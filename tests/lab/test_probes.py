@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.fabric.run import always_on_verdict, probing, turn_on
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.run import always_on_verdict, probing, turn_on
 from cw_snapshot.lab import agents, fabric, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
 from tests.engine import eventually

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from benchmarks import net_chaos
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.lab.labs import Lab
+from cw_snapshot.snapshot.gpu.nccl import disabled_nics
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.nccl import disabled_nics
 from tests import real_nccl
 from tests.coordinator.policy.ward import Ward
 from tests.engine import Engine, eventually

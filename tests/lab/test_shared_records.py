@@ -15,9 +15,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION, RESTORE, Phase
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, Done, eventually
 from tests.lab import test_healing

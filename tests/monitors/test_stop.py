@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
+from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.monitors import TreeMonitors
 from cw_snapshot.snapshot.native import native_dir
 from tests import fake_gpu
 from tests.monitors import programs

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot import monitors
+from cw_snapshot.snapshot.gpu import monitors
 from tests import fake_gpu, fake_nccl
 from tests.engine import Engine, eventually
 from tests.monitors import programs

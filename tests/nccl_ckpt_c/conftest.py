@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.network.nccl.control import NcclStatus, validate_status
-from cw_snapshot.snapshot.network.nccl.plugin_control import control_socket
+from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus, validate_status
+from cw_snapshot.snapshot.gpu.nccl.plugin_control import control_socket
 from tests import fake_nccl
 from tests.build import compile_cc
 from tests.nccl_ckpt_c import hollow

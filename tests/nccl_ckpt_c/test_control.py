@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.network.nccl.control import validate_status
+from cw_snapshot.snapshot.gpu.nccl.control import validate_status
 from tests.nccl_ckpt_c.conftest import LONG_MS, Rank, Start, down, prepare, step, take, until, up, works
 
 PORT, ADDRESS = slice(37, 41), slice(41, 49)

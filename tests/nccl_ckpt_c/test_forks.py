@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
-from cw_snapshot.snapshot.network.nccl import plugin_control
-from cw_snapshot.snapshot.network.nccl.control import NcclRanks
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from tests import fake_gpu
 from tests.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
 from tests.nccl_ckpt_c.conftest import Rank, Start, each, join, take

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.native import native_dir
-from cw_snapshot.snapshot.network.nccl.plugin_control import (
+from cw_snapshot.snapshot.gpu.nccl.plugin_control import (
     PluginRefusedError,
     PluginSilentError,
     control_socket,
     request,
 )
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.native import native_dir
 from tests import fake_gpu
 from tests.build import compile_c
 from tests.monitors import programs

@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from examples.cwsnap_net import NetError, until
 from tests.nccl_net_c import rank
 from tests.rdma_fabric import Fabric

@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from tests.engine import eventually
 from tests.rdma_fabric import Fabric
 

@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from examples.cwsnap_net import REMOTE_ERROR, NetError, Plugin, until
 from tests.nccl_net_c.conftest import LANES, Pair
 

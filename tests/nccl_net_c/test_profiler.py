@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from examples.cwsnap_profiler import Profiler
 from tests.build import compile_cc
 from tests.engine import eventually

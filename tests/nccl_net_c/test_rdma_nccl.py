@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from tests import fake_nccl, real_nccl
 from tests.build import compile_cc
 from tests.engine import eventually

@@ -14,8 +14,8 @@ from contextlib import suppress
 
 import pytest
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.native import net_plugin
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from examples.cwsnap_net import REMOTE_ERROR, NetError, Plugin, until
 from tests.nccl_net_c.conftest import plugin_thread
 from tests.nccl_net_c.wire import (

@@ -61,7 +61,7 @@ def calibrate_once() -> None:
     A machine does so rarely, but every test has a new state directory, and would spend a third of each take's
     processor time on it.
     """
-    from cw_snapshot.snapshot.cost import calibration
+    from cw_snapshot.snapshot.preflight.prediction import calibration
 
     measured = calibration.measure()
     calibration.measure = lambda: measured

@@ -152,6 +152,9 @@ def programs(sources: dict[str, str]) -> Iterator[str]:
     for name, source in sources.items():
         if '\nif __name__ == "__main__":' in source and name not in _FOR_DEVELOPERS:
             yield name
+    old_folder = "cw_snapshot.coordinator.page_workers"
+    if old_folder in sources and f"{old_folder}.main" not in sources:  # a module that stands for the folder
+        yield importlib.util.find_spec(f"{old_folder}.main").name
     if importlib.util.find_spec("cw_snapshot.cli.__main__"):
         yield "cw_snapshot.cli"
     if "\ndef main(" in sources.get("cw_snapshot.cli.entry", ""):

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory.staging import mappings
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging

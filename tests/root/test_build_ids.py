@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.storage.catalog.repository import Repository

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.images.edits import daemon_caches
 from cw_snapshot.snapshot.kernel import tree
 from tests.daemons import ask, command, stop_and_keep, warnings, with_private_mounts
 from tests.engine import Engine, eventually

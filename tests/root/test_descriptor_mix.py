@@ -16,7 +16,7 @@ from random import Random as Dice
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take_errors import restore_obstacles
+from cw_snapshot.coordinator.node.phases.take_errors import restore_obstacles
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.netns import network_of
 from tests import surroundings

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.node.jobs.logs import read_log
-from cw_snapshot.snapshot import launch
+from cw_snapshot.snapshot.process import launch
 from tests.engine import Engine, eventually
 from tests.users import Users, trail
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.gpu_check import device_groups
+from cw_snapshot.coordinator.admin.gpu_check import device_groups
 from cw_snapshot.snapshot.native import native_dir
 from tests import fake_cudart, real_nccl
 from tests.build import compile_c

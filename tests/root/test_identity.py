@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.process import launch
 from tests.engine import COMMAND, Engine, eventually
 from tests.users import PROBE, PYTHON, Users, becoming, trail, with_odd_values
 

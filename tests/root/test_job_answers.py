@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 
 pytestmark = pytest.mark.root

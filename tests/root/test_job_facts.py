@@ -11,10 +11,10 @@ from unittest.mock import ANY
 
 import pytest
 
-from cw_snapshot.snapshot.cost import tree_size
-from cw_snapshot.snapshot.cost.predict import Calibration, MeasuredRates, TreeSize, predict
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.preflight.prediction.predict import Calibration, MeasuredRates, TreeSize, predict
 from tests.build import compile_c
 from tests.engine import COUNTING_PINS, eventually
 

@@ -10,10 +10,10 @@ from contextlib import suppress
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations import cleanup
-from cw_snapshot.coordinator.node.operations.cleanup import find_leftovers
-from cw_snapshot.snapshot import work_folder
-from cw_snapshot.snapshot.work_folder import WorkFolder
+from cw_snapshot.coordinator.node.phases import cleanup
+from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers
+from cw_snapshot.snapshot.kernel import work_folder
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from tests.engine import Engine, eventually, states
 
 pytestmark = pytest.mark.root

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
+from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import Engine
 from tests.take_here import take_here

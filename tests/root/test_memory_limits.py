@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
-from cw_snapshot.coordinator.thread_priority import yield_to_job
+from cw_snapshot.coordinator.host.thread_priority import yield_to_job
+from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from tests.engine import Engine, alive, eventually, shadows_of

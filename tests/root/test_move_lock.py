@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.guard import Guard, repair_job
 from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.network import lock, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.work_folder import WorkFolder
+from cw_snapshot.snapshot.process.guard import Guard, repair_job
 from tests.mover import on
 
 pytestmark = pytest.mark.root

@@ -16,15 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state import read_json, write_json
-from cw_snapshot.snapshot import launch
-from cw_snapshot.snapshot.guard import TreeBusyError
+from cw_snapshot.coordinator.state.directory import read_json, write_json
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.migration.source import CopyLostError
 from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.process import launch
+from cw_snapshot.snapshot.process.guard import TreeBusyError
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually

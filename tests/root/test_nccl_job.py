@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from cw_snapshot.snapshot.network.nccl.control import NcclRanks
+from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from tests.engine import COMMAND, Done, Engine
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow

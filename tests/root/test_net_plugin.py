@@ -12,10 +12,10 @@ import pytest
 
 from benchmarks import net_chaos
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.engine import COUNTER, Engine, eventually
 from tests.shared import shared
 from tests.take_here import after, take_here

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.images.metadata import platform_info
 from tests.criu_variants import Variant, criu_of
 from tests.engine import Engine, eventually
 from tests.mover import Job, Move

@@ -16,8 +16,8 @@ import pytest
 
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance
 from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.gpu.nccl import disabled_nics
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.nccl import disabled_nics
 from cw_snapshot.snapshot.preflight.machine import rdma_checks
 from tests.engine import Engine, eventually
 

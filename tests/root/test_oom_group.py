@@ -18,13 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.node.operations.take_errors import PauseTooLongError, ShadowsDoNotFitError
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases.take_errors import PauseTooLongError, ShadowsDoNotFitError
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
+from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory

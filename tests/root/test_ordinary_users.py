@@ -14,11 +14,11 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import launch, work_folder
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
-from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel import procfs, tree, work_folder
 from cw_snapshot.snapshot.native import program
+from cw_snapshot.snapshot.process import launch
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COMMAND, Done, Engine, alive, eventually
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot import guard
 from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.process import guard
 from tests.criu_variants import Variant, criu_of
 from tests.engine import Engine, alive, eventually
 from tests.mover import LIMITS, Job, Move

@@ -28,8 +28,8 @@ EVERY_COMMAND = """
 import sys
 from pathlib import Path
 from cw_snapshot.cli.main import run
-from cw_snapshot.coordinator import settings
-from cw_snapshot.coordinator.open_repository import read_key_file
+from cw_snapshot.coordinator.config import settings
+from cw_snapshot.coordinator.config.open_repository import read_key_file
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.tensors.publishing import VersionWriter

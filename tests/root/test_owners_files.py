@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.process import launch
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually
 from tests.users import PYTHON

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.thread_priority import session_nice
+from cw_snapshot.coordinator.host.thread_priority import session_nice
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, alive, eventually, shadows_of

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree

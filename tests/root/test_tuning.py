@@ -15,8 +15,8 @@ import pytest
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.tuning import tcp_options
-from cw_snapshot.snapshot.tuning.records import TcpOptions
+from cw_snapshot.snapshot.process.attributes import tcp_options
+from cw_snapshot.snapshot.process.attributes.records import TcpOptions
 from tests.criu_variants import Variant, criu_of
 from tests.engine import Engine, eventually, whole_lines
 from tests.mover import Job, Move

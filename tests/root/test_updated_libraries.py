@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.storage.catalog.repository import Repository

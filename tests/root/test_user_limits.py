@@ -15,7 +15,7 @@ pytestmark = pytest.mark.root
 
 SMALL_AGENT = """import sys
 from cw_snapshot.cli import main; from cw_snapshot.cli.base import user_limits
-from cw_snapshot.coordinator.shares.slots import SlotLimit as Limit
+from cw_snapshot.coordinator.node.quotas.slots import SlotLimit as Limit
 user_limits.WAITING = Limit(user_limits.WAITING.name, 1, 1)
 user_limits.COMMANDS = user_limits.ALL_COMMANDS = 1
 del sys.argv[1]

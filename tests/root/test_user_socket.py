@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy

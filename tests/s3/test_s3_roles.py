@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from botocore.utils import ContainerMetadataFetcher
 
-from cw_snapshot.coordinator.page_workers.parallel_writer import ParallelWriter
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.backends import s3
 from cw_snapshot.storage.backends.s3 import open_s3

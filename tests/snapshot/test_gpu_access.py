@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.gpu_check.device_groups import forbid
+from cw_snapshot.coordinator.admin.gpu_check.device_groups import forbid
 from cw_snapshot.snapshot.gpu import access
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups

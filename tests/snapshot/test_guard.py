@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.guard import claim_tree
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.work_folder import folders_in_use
+from cw_snapshot.snapshot.kernel.work_folder import folders_in_use
+from cw_snapshot.snapshot.process.guard import claim_tree
 
 pytestmark = pytest.mark.root
 
@@ -19,8 +19,8 @@ INTERRUPTED = """
 import os, sys
 from datetime import timedelta
 from pathlib import Path
-from cw_snapshot.snapshot.guard import Guard
-from cw_snapshot.snapshot.work_folder import WorkFolder
+from cw_snapshot.snapshot.process.guard import Guard
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 work = WorkFolder(f"test.{os.getpid()}")
 guard = Guard(work, "take", os.getpid(), give_up=timedelta(seconds=1), log=Path(sys.argv[1]))
 process = guard._process

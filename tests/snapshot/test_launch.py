@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import host_pid
+from cw_snapshot.snapshot.process.launch import host_pid
 
 
 def test_children_that_end_while_we_look(monkeypatch: pytest.MonkeyPatch) -> None:

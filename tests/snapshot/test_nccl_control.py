@@ -14,8 +14,8 @@ from cw_snapshot.coordinator.protocol.quiesce import (
     raise_targets,
     unreached_targets,
 )
-from cw_snapshot.snapshot.network.nccl.control import validate_status
-from cw_snapshot.snapshot.network.nccl.plugin_control import _find
+from cw_snapshot.snapshot.gpu.nccl.control import validate_status
+from cw_snapshot.snapshot.gpu.nccl.plugin_control import _find
 
 ID = "ab" * 8
 COMM = {"id": ID, "rank": 0, "size": 2, "fresh": "0" * 256}

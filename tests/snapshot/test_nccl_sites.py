@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.network.nccl import bootstrap_paths
-from cw_snapshot.snapshot.network.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
+from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
 
 pytestmark = pytest.mark.root
 

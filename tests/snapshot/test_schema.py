@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.images.metadata import describe
+from cw_snapshot.snapshot.images.metadata.schema import MetadataProblem, find_problem
 from cw_snapshot.snapshot.kernel import tree
-from cw_snapshot.snapshot.metadata import describe
-from cw_snapshot.snapshot.metadata.schema import MetadataProblem, find_problem
 from tests.tree_facts import tree_facts
 
 GPU = {

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import contents as carried_files
+from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.memory.shadows import vm_flags
-from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.preflight.job import isolation_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
+from cw_snapshot.snapshot.preflight.prediction import tree_size
 from tests.engine import eventually
 
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.unix import diag
-from cw_snapshot.snapshot.unix.findings import ExternalConnection, finding_for
+from cw_snapshot.snapshot.network.unix import diag
+from cw_snapshot.snapshot.network.unix.findings import ExternalConnection, finding_for
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot import work_folder
-from cw_snapshot.snapshot.work_folder import WorkFolder, lock_if_abandoned, remove_folder, work_folder_of
+from cw_snapshot.snapshot.kernel import work_folder
+from cw_snapshot.snapshot.kernel.work_folder import (
+    WorkFolder,
+    lock_if_abandoned,
+    remove_folder,
+    work_folder_of,
+)
 
 NAME = f"test-of-work-folders.{os.getpid()}"
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.network.nccl import plugin_control
 from tests import fake_nccl
 from tests.build import compile_c
 from tests.engine import eventually

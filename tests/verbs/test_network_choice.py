@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
-from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 from tests import fake_nccl, real_nccl
 from tests.build import compile_c

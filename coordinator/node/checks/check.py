@@ -22,19 +22,19 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TypeVar
 
+from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.node.checks.watcher import AGAIN_SOON
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.jobs import running_findings
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
-from cw_snapshot.coordinator.records.liveness import lock_is_held
-from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
-from cw_snapshot.coordinator.state import check_lock_path, flocked
+from cw_snapshot.coordinator.state.directory import check_lock_path, flocked
+from cw_snapshot.coordinator.state.jobs import running_findings
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.state.liveness import lock_is_held
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, refusal
-from cw_snapshot.snapshot.guard import TreeBusyError, check_no_overlap
 from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight.running import after_check, not_checked
+from cw_snapshot.snapshot.process.guard import TreeBusyError, check_no_overlap
 
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, trees.TreeGoneError)

@@ -10,9 +10,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
-from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.state.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.output import truncation
+from cw_snapshot.snapshot.files.job_log import truncation
 
 BLOCK = 1 << 20
 """The most bytes of a job's log that one read returns."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import asdict
 
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.protocol.messages.topics import (
     ContainerTreeJson,
     ContainerTreesAnswer,
@@ -11,12 +13,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     NoAnswer,
     RollbackQuestion,
 )
-from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
-from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
-from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_incarnation
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
+from cw_snapshot.coordinator.state.jobs.local import JobView, tree_store, tree_stores
+from cw_snapshot.coordinator.state.jobs.rollback_marks import has_left, order_rollback, rollback_order
+from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, job_incarnation
 
 
 def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainerTreesAnswer:

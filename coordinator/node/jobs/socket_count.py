@@ -4,10 +4,10 @@ all nodes according to the tree that has the most.
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import SocketsAnswer, TreeQuestion
-from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.cost.tree_size import count_sockets
+from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.snapshot.preflight.prediction.tree_size import count_sockets
 
 
 def of_tree(_node: str, settings: Settings, question: TreeQuestion) -> SocketsAnswer:

@@ -12,26 +12,26 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.resource_limits import callers_limits
+from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.same_step.injection import with_hook
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
-from cw_snapshot.coordinator.records.jobs.start_findings import to_record
-from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.resource_limits import callers_limits
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
-from cw_snapshot.coordinator.state import job_lock
+from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, new_record
+from cw_snapshot.coordinator.state.jobs.start_findings import to_record
+from cw_snapshot.coordinator.state.owners import of_uid
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
-from cw_snapshot.snapshot.launch import JobUser, find_user, kill_tree, launch_job
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
+from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
+from cw_snapshot.snapshot.process.launch import JobUser, find_user, kill_tree, launch_job
 
 _FIRST_PORT = 20000
 _PORTS = 10000

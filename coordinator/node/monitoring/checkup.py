@@ -11,7 +11,9 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot._system.threads import in_daemon_thread
-from cw_snapshot.coordinator.open_repository import repository_fingerprint
+from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.protocol import port_probe
 from cw_snapshot.coordinator.protocol.messages.checkup import (
     CertificatesJson,
@@ -25,8 +27,6 @@ from cw_snapshot.coordinator.protocol.messages.checkup import (
 )
 from cw_snapshot.coordinator.protocol.migration_outcome import datagram_socket
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends.urls import open_backend
 

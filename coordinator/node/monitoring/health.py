@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import health_nvml
 from cw_snapshot.coordinator.node.monitoring import nic_counters
 from cw_snapshot.coordinator.protocol.messages.topics import (
@@ -24,7 +25,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     HealthQuestion,
     NicHealthJson,
 )
-from cw_snapshot.coordinator.settings import Settings
 
 _HISTORY_SECONDS = 3600.0
 """How long the agent remembers the errors that its GPU and NIC sensors have reported."""

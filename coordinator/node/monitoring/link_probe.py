@@ -23,6 +23,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.messages.probes import NicFactsAnswer, NicFactsJson
 from cw_snapshot.coordinator.protocol.messages.topics import (
@@ -37,7 +38,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     PathJson,
     PathResultJson,
 )
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.native import tool
 
 _NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20

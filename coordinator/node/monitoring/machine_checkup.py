@@ -9,8 +9,8 @@ import json
 import subprocess
 import sys
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer, MachineChecksQuestion
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 _PROGRAM = """

@@ -12,16 +12,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUseQuestion, NicUserJson
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, tree_stores
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu.nccl import disabled_nics, plugin_control
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.network import netns, socket_peers
-from cw_snapshot.snapshot.network.nccl import disabled_nics, plugin_control
 
 _ASKED_AT_ONCE = 64
 _log = logging.getLogger(__name__)

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.kernel import tree
-from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 
 _LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
     ("bytes", "rtt_us", "failures", "last_event_s"), int

@@ -6,6 +6,7 @@ import json
 import os
 import time
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.monitoring.nic_usage import checked_shape, rank_of
 from cw_snapshot.coordinator.protocol.messages.topics import (
     PluginWaits,
@@ -13,10 +14,9 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     WaitsAnswer,
     WaitsQuestion,
 )
-from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.network.nccl import plugin_control
 
 _MARK = {"before": int, "at_us": int, "inside_us": int}
 _COMMUNICATOR = {"id": str, "ranks": int, "rank": int, "sent_to_itself": bool, "marks": [_MARK]}

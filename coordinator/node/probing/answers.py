@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
 from cw_snapshot.coordinator.protocol.messages import probes
@@ -29,8 +30,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
     ProbeStartQuestion,
 )
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer, TopicHandler
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import read_json, write_json
+from cw_snapshot.coordinator.state.directory import read_json, write_json
 from cw_snapshot.errors import CwError
 
 _RESTART_SECONDS = 5.0

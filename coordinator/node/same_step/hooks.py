@@ -10,7 +10,7 @@ from typing import IO, Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.network.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
 
 REPLAY_CODE = "same-step-replay"
 _PATIENCE = timedelta(seconds=10)

@@ -17,8 +17,8 @@ from pydantic import (
     model_validator,
 )
 
+from cw_snapshot.coordinator.config.settings import parse_age, parse_duration, parse_size
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
-from cw_snapshot.coordinator.settings import parse_age, parse_duration, parse_size
 
 _SECOND = timedelta(seconds=1)
 _HOUR = timedelta(hours=1)

@@ -12,10 +12,10 @@ from pathlib import Path
 import yaml
 from pydantic import ValidationError
 
-from cw_snapshot.coordinator.input_files import POLICY, first_errors
+from cw_snapshot.coordinator.config.input_files import POLICY, first_errors
+from cw_snapshot.coordinator.config.strict_yaml import KeyPath, YamlError, read_yaml
+from cw_snapshot.coordinator.host.trusted_paths import check_parents
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.strict_yaml import KeyPath, YamlError, read_yaml
-from cw_snapshot.coordinator.trusted_paths import check_parents
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 

@@ -12,8 +12,7 @@ from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
-from cw_snapshot.coordinator import slurm_allocation
-from cw_snapshot.coordinator.kubernetes.pods import PodInfo
+from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.policy.config.model import (
     FREE_AFTER,
     DrillConfig,
@@ -31,7 +30,8 @@ from cw_snapshot.coordinator.policy.config.model import (
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.coordinator.policy.schedule.due import JobTiming
 from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, choose_interval
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import PodInfo
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
 T = TypeVar("T")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cw_snapshot.coordinator.config.settings import Settings, repository_address
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.settings import Settings, repository_address
 from cw_snapshot.errors import UsageError
 
 

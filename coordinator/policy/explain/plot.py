@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.trusted_paths import refuse_foreign_links
 from cw_snapshot.coordinator.policy.schedule.interval import daly_interval, lost_fractions
-from cw_snapshot.coordinator.trusted_paths import refuse_foreign_links
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POINTS = 60

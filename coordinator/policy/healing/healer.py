@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, assign_rules, rules_of
 from cw_snapshot.coordinator.policy.election import Election
@@ -31,10 +31,10 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
 from cw_snapshot.coordinator.policy.jobs.discovery import RecentRecords, healable_jobs
 from cw_snapshot.coordinator.policy.jobs.obstacles import actions_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.leader import NotLeaderError
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import NoStateDirError, StateDamagedError
+from cw_snapshot.coordinator.state.directory import NoStateDirError, StateDamagedError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.leader import NotLeaderError
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.snapshot.findings import Finding
 
 _POLL_INTERVAL = timedelta(seconds=0.5)

@@ -12,14 +12,17 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster import spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of
+from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.cluster.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
-from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
-from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler, StragglerMonitor
+from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, answering, witnesses_of
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
@@ -33,18 +36,15 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
-from cw_snapshot.coordinator.records.operations.shared import SharedOperations
-from cw_snapshot.coordinator.recovery import spares
 from cw_snapshot.coordinator.recovery.container_loss import ContainerTree
-from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.state.operation_records import last_snapshot, operations_by_age, read_record
+from cw_snapshot.coordinator.state.operations.shared import SharedOperations
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
@@ -235,7 +235,7 @@ class HealthChecker:
         )
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
-        leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
+        job_leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
 
     def witness_health(self, job: ClusterJob) -> WitnessHealth:
         cluster = self._cluster()

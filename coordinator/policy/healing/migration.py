@@ -9,18 +9,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.fabric.monitor import RUNNER_INTERVAL
-from cw_snapshot.coordinator.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.config.settings import GPU_PAUSE_LIMIT
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import RUNNER_INTERVAL
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.settings import GPU_PAUSE_LIMIT
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.verdict import FabricFault
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 
 UNEXAMINED = "unexamined"

@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster_store.opening import kubernetes_api
-from cw_snapshot.coordinator.kubernetes.events import EventReason, post_event
-from cw_snapshot.coordinator.kubernetes.pod_release import ReleasedPod, tainted_nodes
-from cw_snapshot.coordinator.kubernetes.pods import POD_LABEL
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod, tainted_nodes
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
+from cw_snapshot.coordinator.state.store.opening import kubernetes_api
 from cw_snapshot.errors import CwError
 
 _SWEEP_INTERVAL = timedelta(seconds=10)
@@ -65,7 +65,7 @@ class PodHealing:
             return
         lines: list[str] = []
         if ReleasedPod.find(api, cached=True) or tainted_nodes(api, cached=True):
-            from cw_snapshot.coordinator.recovery.pod_migration import settle_abandoned  # it imports gRPC
+            from cw_snapshot.coordinator.operations.migration.pods import settle_abandoned  # it imports gRPC
 
             settle_abandoned(self._settings, api, lines.append)
         for line in sorted(set(lines) - self._logged):

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.healing import decisions
@@ -28,14 +27,15 @@ from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.leader import NotLeaderError
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth
-    from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
+    from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
+    from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
     from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, HealthReport
 

@@ -8,19 +8,19 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.records.jobs import running_findings
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_store
-from cw_snapshot.coordinator.records.owners import owner_of
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.state.jobs import running_findings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, read_records, tree_store
+from cw_snapshot.coordinator.state.owners import owner_of
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 

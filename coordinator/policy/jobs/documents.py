@@ -10,16 +10,16 @@ from datetime import timedelta
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from cw_snapshot.coordinator.cluster_store.interface import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.directory import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.state.leader import check_term
+from cw_snapshot.coordinator.state.store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
     Document,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.records.leader import check_term
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError
 
 SCHEDULES = "policy/jobs"

@@ -7,9 +7,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pods import CORDON, POD_LABEL, PodInfo, drain_taints, pod_path
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import (
+    CORDON,
+    POD_LABEL,
+    PodInfo,
+    drain_taints,
+    pod_path,
+)
 from cw_snapshot.errors import CwError
 
 _NODES_PER_POLL = 32

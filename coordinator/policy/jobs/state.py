@@ -18,14 +18,14 @@ from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.rules import TakeTimes
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
-from cw_snapshot.coordinator.state import StateDamagedError
+from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"

@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     LeaseJson,
     SocketJson,
 )
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
-from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 
 
 class PhaseFindings(TypedDict):

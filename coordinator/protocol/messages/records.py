@@ -14,7 +14,7 @@ FindingJson = dict[str, Any]
 """A preflight finding as JSON, written by `Finding.to_json` and read by `Finding.from_json`."""
 SocketJson = dict[str, Any]
 """The JSON description of one of a tree's sockets, with its kind, state, and local and remote address.
-snapshot/metadata/describe.py writes it.
+snapshot/images/metadata/describe.py writes it.
 """
 
 

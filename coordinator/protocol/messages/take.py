@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 )
 
 if TYPE_CHECKING:  # reports import this module, and should not load criu's images
-    from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
+    from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 
 
 class PredictionJson(TypedDict):

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, LeaseJson
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.settings import Settings
+    from cw_snapshot.coordinator.config.settings import Settings
 
 QuestionT = TypeVar("QuestionT", bound=JsonObject)
 AnswerT = TypeVar("AnswerT", bound=JsonObject)

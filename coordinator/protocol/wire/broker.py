@@ -1,5 +1,5 @@
 """Lets a node ask the coordinator which of its chunks to store. This serves takes in which the coordinator or
-an agent is too old for groups (coordinator/claims).
+an agent is too old for groups (coordinator/dataplane/dedup).
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
@@ -25,7 +26,6 @@ from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.job_addresses import with_job_addresses
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import grpc
 
-from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 FOR_USERS = "cw_snapshot.v1.AgentForUsers"

@@ -3,7 +3,7 @@
  * criu fails if that end is outside the job, in another network namespace, or changes while sock_diag lists
  * the sockets (criu/sk-unix.c, dump_one_unix_fd). It always accepts a connection that the other end has
  * closed. So we show it only those, and append the kernel's real answer to the file `unix-peers` among the
- * images. After the pause, snapshot/unix/peer_images.py connects the ends that are both in the job.
+ * images. After the pause, snapshot/network/unix/peer_images.py connects the ends that are both in the job.
  * Without that file, nothing is changed.
  */
 #define _GNU_SOURCE

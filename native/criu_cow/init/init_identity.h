@@ -1,5 +1,5 @@
 /* Sets a job's user, keyring and other process attributes, so that it does not inherit those of whoever started
- * cw-init (snapshot/tuning/inherited.py). */
+ * cw-init (snapshot/process/attributes/inherited.py). */
 #ifndef CW_INIT_IDENTITY_H
 #define CW_INIT_IDENTITY_H
 

@@ -28,8 +28,8 @@ from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPat
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as, check_access
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path, resolve
-from cw_snapshot.snapshot.unix import diag
-from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
+from cw_snapshot.snapshot.network.unix import diag
+from cw_snapshot.snapshot.network.unix.peer_images import EXTERNAL
 
 _INSTRUCTIONS = "as-user"
 _CHOWN = 1 << 0

@@ -126,8 +126,8 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     packets really go. They differ if nftables redirects the old address of a migrated or restored peer. Call
     it once for each dump.
 
-    :returns: the tree's TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes
-        them, with `idle` added.
+    :returns: the tree's TCP and UDP sockets, as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets`
+        writes them, with `idle` added.
     :raises UntraceableConnectionError: nothing changed.
     """
     resolver, found, changed = AddressResolver(root_pid), [], False

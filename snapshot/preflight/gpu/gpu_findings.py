@@ -13,18 +13,17 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot import monitors
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
-from cw_snapshot.snapshot.gpu import forks
+from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
-from cw_snapshot.snapshot.network.nccl.control import initial_environment
 from cw_snapshot.snapshot.preflight.gpu import sharing_findings
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 

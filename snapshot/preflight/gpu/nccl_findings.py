@@ -10,12 +10,12 @@ from contextlib import suppress
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.metadata import describe
-from cw_snapshot.snapshot.network.nccl import plugin_control
-from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings, network_findings
 from cw_snapshot.snapshot.preflight.job import socket_findings
 

@@ -13,8 +13,8 @@ from typing import BinaryIO
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, settings_that_lose_job
+from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus, initial_environment, settings_of
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.nccl.control import NcclStatus, initial_environment, settings_of
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
 """The NCCL versions, numbered as by ncclGetVersion, in which a job can lose its net plugin in a take. They

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.work_folder import PARENT
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
-from cw_snapshot.snapshot.work_folder import PARENT
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 
 CLONES = 2
 """How many extra tasks exist at once while one shadow is made: the shadow, and the short-lived process that

@@ -11,11 +11,11 @@ from dataclasses import replace
 
 from cw_snapshot.snapshot.containers import mount_checks, preflight_checks
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
+from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
-from cw_snapshot.snapshot.metadata import platform_info
 
 FROZEN_CODE = "frozen-cgroup"
 

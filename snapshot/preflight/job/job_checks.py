@@ -15,11 +15,11 @@ from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers import preflight_checks, stdio
-from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.descriptors import live_findings as descriptors
-from cw_snapshot.snapshot.descriptors import pipes
 from cw_snapshot.snapshot.files import contents as carried_files
+from cw_snapshot.snapshot.files.descriptors import live_findings as descriptors
+from cw_snapshot.snapshot.files.descriptors import pipes
+from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusal
@@ -28,7 +28,6 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.preflight.job import (
     headroom,
     isolation_findings,
@@ -40,6 +39,7 @@ from cw_snapshot.snapshot.preflight.job import (
     waiting_init,
     wall_clock_findings,
 )
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.runtimes.container import Container
 
 GPU_CODE = "gpu"

@@ -8,15 +8,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from cw_snapshot.snapshot.files.proc_sys import open_files, restore
+from cw_snapshot.snapshot.files.proc_sys.local_view import LocalKernelView
+from cw_snapshot.snapshot.files.proc_sys.rules import decide
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.kernel_files import open_files, restore
-from cw_snapshot.snapshot.kernel_files.local_view import LocalKernelView
-from cw_snapshot.snapshot.kernel_files.rules import decide
-from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.network.netns import network_of
 
 

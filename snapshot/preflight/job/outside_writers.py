@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.image_edits import daemon_caches
+from cw_snapshot.snapshot.images.edits import daemon_caches
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo

@@ -14,14 +14,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from cw_snapshot.snapshot.cost.predict import TreeSize
-from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
 from cw_snapshot.snapshot.preflight.job import headroom
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
+from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 
 _MIB = 1 << 20
 GROWN = Finding(

@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import mptcp
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_outside
-from cw_snapshot.snapshot.unix import findings as unix
+from cw_snapshot.snapshot.network.unix import findings as unix
 
 _OTHER_DESCRIPTORS = 384
 """How many descriptors criu needs besides one for every connected TCP socket of the job: its own files, and a

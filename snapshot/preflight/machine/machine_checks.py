@@ -21,12 +21,12 @@ from cw_snapshot.snapshot.criu.binary import Criu, find_criu, rpc
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature, GpuBackend
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import supported_categories
-from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.kernel.work_folder import why_unsafe
 from cw_snapshot.snapshot.native import native_dir, tool
 from cw_snapshot.snapshot.preflight.machine import label_findings, rdma_checks
-from cw_snapshot.snapshot.work_folder import why_unsafe
 
 _TIMEOUT_SECONDS = 30
 _TMPFS_LEAST = 256 << 20

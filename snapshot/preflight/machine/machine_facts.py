@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.images.metadata.platform_info import cpu_instructions
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.metadata.platform_info import cpu_instructions
 
 _HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.network.nccl import disabled_nics
+from cw_snapshot.snapshot.gpu.nccl import disabled_nics
 
 _LIBRARY = "libibverbs.so.1"
 _LEAST_LOCKED = 1 << 30

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cw_snapshot.snapshot.containers import confinement, preflight_checks, stdio
-from cw_snapshot.snapshot.descriptors import live_findings, table
+from cw_snapshot.snapshot.files.descriptors import live_findings, table
 from cw_snapshot.snapshot.files.special import terminals
 from cw_snapshot.snapshot.findings import Finding, refusals
 from cw_snapshot.snapshot.kernel import procfs

@@ -10,7 +10,7 @@ from dataclasses import replace
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.snapshot.preflight.running import not_checked
 from cw_snapshot.snapshot.preflight.start import devices
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts

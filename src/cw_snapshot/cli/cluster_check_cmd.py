@@ -22,7 +22,7 @@ def check_command(context: CommandContext, file: Path | None) -> None:
     """
     with heavy_imports():
         from cw_snapshot.coordinator.cluster.agents import NoClusterError
-        from cw_snapshot.coordinator.cluster_file import EtcdConfig
+        from cw_snapshot.coordinator.config.cluster_file import EtcdConfig
         from cw_snapshot.coordinator.diagnostics.cluster_file_check import check_cluster_file
 
     if (path := file or context.settings.cluster) is None:

@@ -20,7 +20,7 @@ def export_command(context: CommandContext, plan: bool) -> int:
     are not touched. The command can be repeated, and `cluster import` leads back.
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.store_transfer.transfer import export_records
+        from cw_snapshot.coordinator.admin.import_export.transfer import export_records
 
     context.store()
     status = run_transfer(context, "export", export_records(context.settings, plan_only=plan), plan=plan)

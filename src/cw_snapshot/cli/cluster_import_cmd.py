@@ -10,11 +10,11 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.store_transfer.transfer import TransferResult
+    from cw_snapshot.coordinator.admin.import_export.transfer import TransferResult
 
 MEANINGS = {
     ExitCode.REFUSED: "some records failed, and the others were copied",
@@ -36,7 +36,7 @@ def import_command(context: CommandContext, plan: bool) -> int:
     Jobs are not touched. The command can be repeated.
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.store_transfer.transfer import import_records
+        from cw_snapshot.coordinator.admin.import_export.transfer import import_records
 
     context.store()
     return run_transfer(context, "import", import_records(context.settings, plan_only=plan), plan=plan)

@@ -23,7 +23,7 @@ def init_command(context: CommandContext, folder: Path, days: int) -> None:
     authority's key grants root on every node, and stays on this machine.
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
+        from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
 
     end = SetupFolder(folder).init(timedelta(days=days)).certificate.not_valid_after_utc
     done = f"Created the authority in {folder}/authority, valid until {end:%Y-%m-%d}."

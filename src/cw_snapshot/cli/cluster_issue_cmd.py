@@ -62,8 +62,8 @@ def issue_command(
     cw-snapshot cluster issue --all
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
-        from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, resolve
+        from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
+        from cw_snapshot.coordinator.admin.setup.hosts import parse_hosts, resolve
         from cw_snapshot.coordinator.schedulers.host_lists import compress
 
     with (setup := SetupFolder(folder)).locked():

@@ -63,8 +63,8 @@ def rotate_command(context: CommandContext, folder: Path, days: int | None, forc
     finish  stop trusting the old one
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.cluster_setup import rotation
-        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
+        from cw_snapshot.coordinator.admin.setup import rotation
+        from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
 
     if days and step == "finish":
         raise UsageError(what="--days is for the steps `begin` and `switch`")

@@ -57,10 +57,10 @@ def write_command(
     cw-snapshot cluster write --partition train --etcd 'admin[1-3]'
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.cluster_file import ClusterFile
-        from cw_snapshot.coordinator.cluster_setup.folder import SetupFolder
-        from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, resolve, with_port
-        from cw_snapshot.coordinator.cluster_setup.new_cluster_file import write_cluster_file
+        from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
+        from cw_snapshot.coordinator.admin.setup.hosts import parse_hosts, resolve, with_port
+        from cw_snapshot.coordinator.admin.setup.new_cluster_file import write_cluster_file
+        from cw_snapshot.coordinator.config.cluster_file import ClusterFile
         from cw_snapshot.coordinator.schedulers.host_lists import compress
 
     setup = SetupFolder(folder)

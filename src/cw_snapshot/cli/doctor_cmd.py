@@ -11,10 +11,10 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import printable
-from cw_snapshot.coordinator.node.operations.cleanup import Leftover, find_leftovers
+from cw_snapshot.coordinator.node.phases.cleanup import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.guard import JobHarmedError
+from cw_snapshot.snapshot.process.guard import JobHarmedError
 
 _MARK = {Severity.OK: "ok  ", Severity.WARNING: "warn", Severity.REFUSAL: "FAIL"}
 

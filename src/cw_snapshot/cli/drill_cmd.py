@@ -11,7 +11,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, arguments, command, note, settings_options
 from cw_snapshot.cli.base.progress import TerminalProgress
-from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
 _INSIDE = "CW_SNAPSHOT_DRILL"
@@ -60,8 +60,8 @@ def drill_command(
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
     memory and are discarded. It needs as much memory and CPU as the job.
     """
-    from cw_snapshot.coordinator.drill.progress_check import DrillReport
-    from cw_snapshot.coordinator.drill.run import drill, isolated_command
+    from cw_snapshot.coordinator.admin.drill.progress_check import DrillReport
+    from cw_snapshot.coordinator.admin.drill.run import drill, isolated_command
 
     limit = parse_run_for(run_for)
     least_age = parse_run_for(gap, "--gap") if gap else timedelta()

@@ -78,7 +78,7 @@ def main() -> None:
 
         compile_methods_lazily()
         from cw_snapshot.cli.main import run
-        from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
+        from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 
         forbid_core_dumps()
         status = run()

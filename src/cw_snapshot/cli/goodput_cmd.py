@@ -14,8 +14,8 @@ from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.errors import UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.goodput.inputs import GoodputInputs
-    from cw_snapshot.coordinator.goodput.models import StrategyResult
+    from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs
+    from cw_snapshot.coordinator.policy.goodput.models import StrategyResult
 
 EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
@@ -50,9 +50,9 @@ def explain_goodput(
     their own checkpoints), for the inputs in `file` or the named `example`. With `print_inputs`, print only
     those inputs.
     """
-    from cw_snapshot.coordinator.goodput.examples import EXAMPLES
-    from cw_snapshot.coordinator.goodput.inputs import GoodputInputs, read_inputs
-    from cw_snapshot.coordinator.goodput.models import best_strategies, compare_strategies
+    from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
+    from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs, read_inputs
+    from cw_snapshot.coordinator.policy.goodput.models import best_strategies, compare_strategies
 
     if file and example:
         raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")

@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, absolute, command, note
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.coordinator.gpu_check.questions import GROUPS, PARTS
+from cw_snapshot.coordinator.admin.gpu_check.questions import GROUPS, PARTS
 from cw_snapshot.errors import ExitCode, UsageError
 
 ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
@@ -82,9 +82,9 @@ def gpu_check_command(
     from cw_snapshot.cli.status_page.findings_page import verdict_text
     from cw_snapshot.cli.status_page.gpu_check_page import render, subject
     from cw_snapshot.cli.status_page_cmd import page_file
-    from cw_snapshot.coordinator.gpu_check.check import run_check
-    from cw_snapshot.coordinator.gpu_check.step_runner import GpuCheckOptions
-    from cw_snapshot.coordinator.inspect.report_bundle import write_private
+    from cw_snapshot.coordinator.admin.gpu_check.check import run_check
+    from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
+    from cw_snapshot.coordinator.admin.status.report_bundle import write_private
 
     if nodes and not (context.settings.cluster and work):
         raise UsageError(what="--nodes needs --cluster, and --work with a folder that all nodes share")

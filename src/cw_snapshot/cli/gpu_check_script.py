@@ -13,9 +13,9 @@ from pathlib import Path
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.cli.gpu_check_cmd import ARCHIVE_NAME
 from cw_snapshot.cli.status_page.gpu_check_page import render
-from cw_snapshot.coordinator.gpu_check.check import run_check
-from cw_snapshot.coordinator.gpu_check.questions import GROUPS
-from cw_snapshot.coordinator.gpu_check.step_runner import GpuCheckOptions
+from cw_snapshot.coordinator.admin.gpu_check.check import run_check
+from cw_snapshot.coordinator.admin.gpu_check.questions import GROUPS
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
 from cw_snapshot.errors import CwError
 
 _DESCRIPTION = """Find out what works of GPU snapshots on this machine, and how fast. Needs root and idle

@@ -46,9 +46,9 @@ def kubernetes_peers_command(
     The DaemonSet in deploy/kubernetes runs it before and beside each agent. The log goes to stderr; --json
     has no effect.
     """
-    from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-    from cw_snapshot.coordinator.kubernetes.certificates import issue
-    from cw_snapshot.coordinator.kubernetes.peers import ClusterFileWriter
+    from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+    from cw_snapshot.coordinator.schedulers.kubernetes.certificates import issue
+    from cw_snapshot.coordinator.schedulers.kubernetes.peers import ClusterFileWriter
 
     if not re.fullmatch(f"{_NAME}/{_NAME}", service):
         raise click.BadParameter(f"{service!r} is not NAMESPACE/NAME", param_hint="--service")

@@ -18,16 +18,16 @@ from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
 from cw_snapshot.cli.network_cmd import link_test_options, print_plugin_path, run_network_test
 from cw_snapshot.cli.network_probe_cmd import verdict_lines
-from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler, unknown
-from cw_snapshot.coordinator.jobs.handle import LOCAL_NODE
-from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler, unknown
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
+from cw_snapshot.coordinator.operations.jobs.handle import LOCAL_NODE
+from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
-    from cw_snapshot.coordinator.fabric.verdict import NetworkVerdict
+    from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, LatestVerdict
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict
 
 _PERIOD = 1.0
 _PROBES_PERIOD = timedelta(seconds=5)
@@ -155,7 +155,7 @@ def _find_straggler(context: CommandContext, job: str, seconds: float, silent: l
 
 def _probes_of(context: CommandContext, job: str, seconds: float) -> FabricMonitor:
     """Return a reader of what the probes say about the network of a job on nodes."""
-    from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, read_verdict
+    from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, read_verdict
 
     records = context.store()
 

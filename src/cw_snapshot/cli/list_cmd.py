@@ -102,7 +102,7 @@ def list_command(context: CommandContext, job: str | None) -> int:
     Checkpoints and versions of weights follow in a table of their own. Their name serves as JOB and their id
     as SNAP, here and in `show`, `verify`, `rm`, `pin`, `repo prune` and `repo copy`.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots, in_order_with_cached
+    from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots, in_order_with_cached
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
     from cw_snapshot.storage.catalog.order import clock_notes, timeline
     from cw_snapshot.storage.catalog.pins import list_pins

@@ -12,8 +12,8 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads
-from cw_snapshot.coordinator.jobs.lookup import find_job
 from cw_snapshot.coordinator.node.jobs.logs import LinePrefixer, ReadLog, follow, read_to_present_end
+from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POLL = timedelta(milliseconds=200)

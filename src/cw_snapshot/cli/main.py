@@ -11,8 +11,8 @@ import click
 from cw_snapshot.cli.base.command import arguments, note, report_error, unexpected, wants_json
 from cw_snapshot.cli.base.groups import LazyGroup
 from cw_snapshot.cli.base.streams import CommandOutput, OutputLostError, make_streams_safe
-from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
-from cw_snapshot.coordinator.signals import causing_signal
+from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
+from cw_snapshot.coordinator.host.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
 SECTIONS = {

@@ -16,7 +16,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, merge_similar, refusals
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.migration.plan import MigrationReport
+    from cw_snapshot.coordinator.operations.migration.plan import MigrationReport
 
 
 @command(
@@ -105,10 +105,10 @@ def migrate_command(
         settle_migration(context, job, assume_dead)
         return
     nodes = nodes_of(context, job)
-    from cw_snapshot.coordinator.migration.plan import MigrationRequest
-    from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
+    from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
-    from cw_snapshot.coordinator.recovery.evacuate import EvacuationOptions, evacuate
+    from cw_snapshot.coordinator.operations.migration.evacuate import EvacuationOptions, evacuate
+    from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.

@@ -11,11 +11,11 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.network_probe_cmd import NICS, choose_dscp, dscp_option
-from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.coordinator.host.signals import interruptible
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.audit import NetworkAudit
+    from cw_snapshot.coordinator.diagnostics.fabric.audit import NetworkAudit
 
 _MEANINGS = {
     ExitCode.OK: "everything was checked, and is fine",
@@ -62,8 +62,8 @@ def audit_command(
     from cw_snapshot.cli.doctor_cmd import exit_code
     from cw_snapshot.cli.status_page.audit_page import render
     from cw_snapshot.cli.status_page_cmd import page_file
-    from cw_snapshot.coordinator.fabric.audit import NetworkAuditor
-    from cw_snapshot.coordinator.inspect.report_bundle import write_private
+    from cw_snapshot.coordinator.admin.status.report_bundle import write_private
+    from cw_snapshot.coordinator.diagnostics.fabric.audit import NetworkAuditor
 
     everybody = list(context.cluster().nodes)
     if len(chosen := nodes or everybody) < 2:

@@ -16,12 +16,12 @@ from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.cli.network_audit_cmd import audit_command
 from cw_snapshot.cli.network_disable_cmd import disable_command, enable_command
 from cw_snapshot.cli.network_probe_cmd import NICS, probe_command
-from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
+from cw_snapshot.coordinator.diagnostics.links.faults import rate_text
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_plugin
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
+    from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestReport
 
 _PARTS = {"pair": "pair", "nic": "NIC", "switch": "switch side"}
 _MAX_FAULTS_SHOWN = 40
@@ -115,7 +115,7 @@ def run_network_test(
     context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float
 ) -> int:
     """Test the links between `nodes`, print the report, and return the exit status."""
-    from cw_snapshot.coordinator.diagnostics.link_test import run_link_test
+    from cw_snapshot.coordinator.diagnostics.links.bandwidth import run_link_test
 
     if nodes is None or len(nodes) < 2:
         raise UsageError(what="a link test needs at least two nodes: give --nodes A,B")

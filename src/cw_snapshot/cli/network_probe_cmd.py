@@ -15,11 +15,11 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import printable, truncate
-from cw_snapshot.coordinator.signals import interruptible
+from cw_snapshot.coordinator.host.signals import interruptible
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.verdict import FabricLink, NetworkVerdict
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricLink, NetworkVerdict
 
 NICS = "^docker,virbr"
 _SHORTEST, _LONGEST, _SHOWN = 3, 3600, 5
@@ -87,7 +87,7 @@ def probe_command(
     \b
     cw-snapshot network probe --nodes n1,n2,n3,n4 --nics eth --for 30s
     """
-    from cw_snapshot.coordinator.fabric import run
+    from cw_snapshot.coordinator.diagnostics.fabric import run
 
     source = click.get_current_context().get_parameter_source
     given = {

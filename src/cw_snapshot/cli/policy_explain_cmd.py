@@ -21,7 +21,7 @@ _TIMEOUT = timedelta(seconds=30)
 """How long to wait for the cluster's store, and then for the nodes."""
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.inspect.outages import OutageReport
+    from cw_snapshot.coordinator.admin.status.outages import OutageReport
     from cw_snapshot.coordinator.policy.explain.explanation import PolicyExplanation
     from cw_snapshot.coordinator.policy.explain.own_checkpoints import CheckpointComparison
 
@@ -73,7 +73,8 @@ def explain_command(
 
 
 def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
-    from cw_snapshot.coordinator.inspect.overview import read_overview
+    from cw_snapshot.coordinator.admin.status.overview import read_overview
+    from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
     from cw_snapshot.coordinator.policy.config import parser
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.explain import explanation
@@ -82,7 +83,6 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
     from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
-    from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
@@ -195,7 +195,7 @@ def _warn_of_witnesses(context: CommandContext, only: str | None) -> None:
     """Warn if one more dead witness would end a job."""
     jobs = [job for job in context.store().cluster.active() if job.lease and only in (None, job.id)]
     if jobs and context.settings.cluster:
-        from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
+        from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 
         for line in witness_warnings(jobs, context.cluster()):
             note(f"warning: {line}")

@@ -31,10 +31,10 @@ from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
-from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import UsageError
 
 CLIENT_TIME = timedelta(seconds=30)

@@ -11,7 +11,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -56,8 +56,13 @@ def run_command(
     import asyncio
 
     from cw_snapshot.cli.policy_page import PageServer
-    from cw_snapshot.coordinator.fabric.monitor import RUNNER_INTERVAL, FabricMonitor, read_verdict
-    from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
+    from cw_snapshot.coordinator.diagnostics.fabric.monitor import (
+        RUNNER_INTERVAL,
+        FabricMonitor,
+        read_verdict,
+    )
+    from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
+    from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
@@ -72,8 +77,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
     from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-    from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
-    from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+    from cw_snapshot.coordinator.state.jobs.removal import expire_in_background
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
@@ -154,7 +158,7 @@ def _try_store(settings: Settings) -> None:
     """Open the repository, to report its problems now rather than at the first take. An unreachable store is
     only a warning, since it may be back by then.
     """
-    from cw_snapshot.coordinator.open_repository import open_repository
+    from cw_snapshot.coordinator.config.open_repository import open_repository
 
     try:
         open_repository(settings)

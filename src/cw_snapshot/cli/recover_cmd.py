@@ -13,9 +13,9 @@ from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import plan_option, renamed_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable
-from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
-from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 

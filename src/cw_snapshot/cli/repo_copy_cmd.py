@@ -21,8 +21,8 @@ from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import print_table, size_text
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.thread_priority import yield_to_job
+from cw_snapshot.coordinator.host.thread_priority import yield_to_job
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
@@ -89,7 +89,7 @@ def chosen(
 
 def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) -> Repository:
     """Open the target repository. The keys in the settings belong to the source."""
-    from cw_snapshot.coordinator.open_repository import read_key_file, read_passphrase
+    from cw_snapshot.coordinator.config.open_repository import read_key_file, read_passphrase
     from cw_snapshot.storage.catalog.repository import Repository
 
     keys: list[Secret] = [read_passphrase(passphrase_file)] if passphrase_file else []
@@ -146,7 +146,7 @@ def copy_command(
     cw-snapshot repo copy latest:llama --to-repo s3://bucket/backup
     cw-snapshot repo copy --all --to-repo /mnt/backup
     """
-    from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
+    from cw_snapshot.coordinator.node.phases.upload import share_memory, tree_writer
     from cw_snapshot.coordinator.protocol.messages.summary import summary_of
     from cw_snapshot.storage.write.copier import SnapshotCopier
     from cw_snapshot.storage.write.stats import WriteStats

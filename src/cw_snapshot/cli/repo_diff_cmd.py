@@ -10,13 +10,13 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, size_text, truncate
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.redaction import Redactor
+from cw_snapshot.coordinator.host.redaction import Redactor
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.inspect.diff import ListDiff, Pair, ProcessDiff, SnapshotDiff, TreeDiff
-    from cw_snapshot.coordinator.inspect.view import FileView
+    from cw_snapshot.coordinator.admin.status.diff import ListDiff, Pair, ProcessDiff, SnapshotDiff, TreeDiff
+    from cw_snapshot.coordinator.admin.status.view import FileView
     from cw_snapshot.storage.format.commit import Commit
 
 _LONGEST_COMMAND = 60
@@ -102,8 +102,8 @@ def diff_command(context: CommandContext, secrets: bool, first: str, second: str
     equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
     of them. --json lists the added and removed mappings and variables.
     """
-    from cw_snapshot.coordinator.inspect.diff import compare_snapshots
-    from cw_snapshot.coordinator.inspect.view import load_views
+    from cw_snapshot.coordinator.admin.status.diff import compare_snapshots
+    from cw_snapshot.coordinator.admin.status.view import load_views
 
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]

@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode
 
 
@@ -31,7 +31,7 @@ def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: st
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
     cw-snapshot, and a page RESTORE.md that says what must be there. All memory is in them, uncompressed.
     """
-    from cw_snapshot.coordinator.inspect.export import export_snapshot
+    from cw_snapshot.coordinator.admin.status.export import export_snapshot
 
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))

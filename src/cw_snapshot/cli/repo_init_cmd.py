@@ -12,8 +12,8 @@ from cw_snapshot.cli.base.command import (
     warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.settings import parse_size
+from cw_snapshot.coordinator.config.settings import parse_size
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -40,7 +40,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
     An ordinary user can create one with --repo, for checkpoints and weights, and use `list`, `show`,
     `verify`, `rm`, `pin`, `unpin` and all `repo` commands on it.
     """
-    from cw_snapshot.coordinator.open_repository import configured_keys, repository_url
+    from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_url
     from cw_snapshot.storage.backends.urls import open_backend
     from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.format.chunker import new_chunker

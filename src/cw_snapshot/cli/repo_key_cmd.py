@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def add_command(
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
     """
-    from cw_snapshot.coordinator.open_repository import read_key_file, read_passphrase
+    from cw_snapshot.coordinator.config.open_repository import read_key_file, read_passphrase
     from cw_snapshot.storage.encryption.keys import MAX_LABEL_LENGTH
 
     if new_passphrase_file is not None and new_key_file is not None:

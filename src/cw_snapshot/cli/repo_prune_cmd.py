@@ -16,7 +16,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share
-from cw_snapshot.coordinator.settings import parse_age, parse_duration
+from cw_snapshot.coordinator.config.settings import parse_age, parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
@@ -151,7 +151,7 @@ def prune_command(
     longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
     that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
     """
-    from cw_snapshot.coordinator.records import audit, leader
+    from cw_snapshot.coordinator.state import audit, leader
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
     from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 

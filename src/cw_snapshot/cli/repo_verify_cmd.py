@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share, print_problems, random_seed
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def verify_command(
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+    from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
     from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 

@@ -10,8 +10,8 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.status_page_cmd import output_file, write_status_page
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.operation_records import find_operation
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.operation_records import find_operation
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -44,7 +44,7 @@ def report_command(
     succeeded, failed or died, or may still be running. Values that look secret are hidden. Both stderr and
     the bundle's README.txt list the contents and how much was hidden. Nothing is sent anywhere.
     """
-    from cw_snapshot.coordinator.inspect.report_bundle import make_report, write_report
+    from cw_snapshot.coordinator.admin.status.report_bundle import make_report, write_report
 
     if html and operation is not None:
         raise UsageError(what="--html shows all jobs and takes no OP; --output names the file")

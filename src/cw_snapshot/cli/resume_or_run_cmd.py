@@ -15,23 +15,23 @@ from cw_snapshot.cli.base.notice_options import notice_of, notice_options
 from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.cli.logs_cmd import follow_output
 from cw_snapshot.cli.restore_cmd import FilesOption
-from cw_snapshot.coordinator.jobs.lookup import job_on
-from cw_snapshot.coordinator.node.jobs.start import StartRequest
-from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
-from cw_snapshot.coordinator.signals import (
+from cw_snapshot.coordinator.host.signals import (
     INTERRUPTING,
     causing_signal,
     deferring,
     deliver_deferred,
     interruptible,
 )
-from cw_snapshot.coordinator.slurm_allocation import requeue, was_requeued
+from cw_snapshot.coordinator.host.slurm_allocation import requeue, was_requeued
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.operations.jobs.lookup import job_on
+from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.resume.supervised import SupervisedJob
+    from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
     from cw_snapshot.storage.format.commit import SnapshotRef
 
 _FINAL_OUTPUT_SECONDS = 5.0
@@ -98,8 +98,8 @@ def resume_or_run_command(
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.resume.attempts import resume
-        from cw_snapshot.coordinator.resume.supervised import FileOptions, SupervisedJob
+        from cw_snapshot.coordinator.recovery.resume.attempts import resume
+        from cw_snapshot.coordinator.recovery.resume.supervised import FileOptions, SupervisedJob
 
     if (on_signal or queue_again) and detach:
         raise UsageError(what="--detach returns at once, so leave out --on-signal and --requeue")

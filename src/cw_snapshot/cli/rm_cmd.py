@@ -38,7 +38,7 @@ def rm_command(
 
         remove_jobs(context, jobs)
         return
-    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+    from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.pins import list_pins, unpin
 
     repository = context.repository()

@@ -8,8 +8,8 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
-from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.operations.jobs.lookup import job_on
 from cw_snapshot.errors import ExitCode, UsageError
 
 

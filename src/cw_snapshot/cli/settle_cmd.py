@@ -7,9 +7,9 @@ from dataclasses import replace
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.coordinator.jobs.lookup import find_job
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.operations.jobs.lookup import find_job
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
 from cw_snapshot.errors import ExitCode, UsageError
 
 _OUTCOMES = {
@@ -67,7 +67,7 @@ def nodes_of(context: CommandContext, job: str) -> list[str]:
 
 def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
     from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-    from cw_snapshot.coordinator.migration.commit import refuse_if_waiting
+    from cw_snapshot.coordinator.operations.migration.commit import refuse_if_waiting
 
     jobs = context.store().cluster
     with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):

@@ -12,9 +12,9 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.tables import printable, size_text, truncate
 from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
+from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 
@@ -110,7 +110,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
     Values that look secret in environments and command lines are hidden. Of a checkpoint or a version of
     weights, it shows the label and the sizes.
     """
-    from cw_snapshot.coordinator.inspect.tree_document import tree_documents
+    from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
     from cw_snapshot.storage.catalog.pins import is_pinned
 

@@ -10,7 +10,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.tables import size_text
-from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -40,7 +40,7 @@ def output_file(output: str | None, name: str, *, force: bool) -> Path | None:
 
     :raises ReportExistsError: the file exists, and `force` is off.
     """
-    from cw_snapshot.coordinator.inspect.report_bundle import ReportExistsError
+    from cw_snapshot.coordinator.admin.status.report_bundle import ReportExistsError
 
     if output == "-":
         return None
@@ -69,9 +69,9 @@ def write_status_page(
     context: CommandContext, output: str | None, timeout: str | None, *, force: bool
 ) -> None:
     from cw_snapshot.cli.status_page.page import render
-    from cw_snapshot.coordinator.inspect.overview import read_overview
-    from cw_snapshot.coordinator.inspect.report_bundle import write_private
-    from cw_snapshot.coordinator.inspect.risk import RiskLevel
+    from cw_snapshot.coordinator.admin.status.overview import read_overview
+    from cw_snapshot.coordinator.admin.status.report_bundle import write_private
+    from cw_snapshot.coordinator.admin.status.risk import RiskLevel
 
     context.store()
     if output == "-" and context.json:

@@ -10,7 +10,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
-from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.state import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.errors import (
@@ -115,7 +115,7 @@ def verify_command(context: CommandContext, sample: str, seed: int | None, mark:
 
     Lists every problem. A restore always verifies what it reads.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+    from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs, unmark_bad
     from cw_snapshot.storage.maintenance.verify import verify_snapshot
 

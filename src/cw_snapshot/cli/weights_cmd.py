@@ -16,7 +16,7 @@ from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import printable
-from cw_snapshot.coordinator.signals import interruptible, raise_if_interrupted
+from cw_snapshot.coordinator.host.signals import interruptible, raise_if_interrupted
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:

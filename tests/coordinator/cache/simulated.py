@@ -13,14 +13,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from cw_snapshot.coordinator.cache.node_cache import NodeCache
-from cw_snapshot.coordinator.cache.peers import CacheServer
-from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
-from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
-from cw_snapshot.coordinator.cluster.recoverable import RecoverySources, recovery_sources
-from cw_snapshot.coordinator.cluster.replication import Replication
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
+from cw_snapshot.coordinator.cluster.caches.replication import Replication
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.dataplane.cache.peers import CacheServer
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.node import cache_service
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, new_snapshot_id, node_manifests

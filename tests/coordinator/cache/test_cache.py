@@ -19,16 +19,21 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.cache.node_cache import SUPERSEDED, CacheEntry, CacheFullError, NodeCache
-from cw_snapshot.coordinator.cache.peers import CachePeer, CacheServer
-from cw_snapshot.coordinator.cache.pins import CachePin, choose_replica_nodes
-from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
-from cw_snapshot.coordinator.cache.write_backend import CacheDamagedError, WriteBehindBackend
-from cw_snapshot.coordinator.cluster.cached_snapshots import in_order_with_cached, is_visible
+from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
+from cw_snapshot.coordinator.dataplane.cache.node_cache import (
+    SUPERSEDED,
+    CacheEntry,
+    CacheFullError,
+    NodeCache,
+)
+from cw_snapshot.coordinator.dataplane.cache.peers import CachePeer, CacheServer
+from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, choose_replica_nodes
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.write_backend import CacheDamagedError, WriteBehindBackend
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
 from cw_snapshot.coordinator.node.cache_service import sweep
-from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
+from cw_snapshot.coordinator.state.owners import of_uid
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.backends.urls import open_backend

@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from cw_snapshot.coordinator.cache.shares import commit_keepers
-from cw_snapshot.coordinator.cluster import cache_inventory
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
+from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
+from cw_snapshot.coordinator.dataplane.cache.shares import commit_keepers
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.format.commit import Commit
 from tests.coordinator.cache.simulated import SimulatedNodes

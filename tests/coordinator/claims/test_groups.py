@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, ChunkSample, choose_groups
+from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, ChunkSample, choose_groups
 
 
 def samples(shard_of_tree: Sequence[int], common: int = 20) -> list[str]:

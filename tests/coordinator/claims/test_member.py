@@ -13,8 +13,8 @@ from random import Random
 
 import pytest
 
-from cw_snapshot.coordinator.claims.member import GroupMember
-from cw_snapshot.coordinator.claims.server import CLAIMS, MAX_IDS
+from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
+from cw_snapshot.coordinator.dataplane.dedup.server import CLAIMS, MAX_IDS
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest

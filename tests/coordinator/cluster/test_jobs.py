@@ -26,19 +26,19 @@ from cw_snapshot.coordinator.cluster.jobs import (
     refuse_if_running,
     start,
 )
-from cw_snapshot.coordinator.cluster_store.directory import DirectoryStore
-from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
-from cw_snapshot.coordinator.jobs.cluster import ClusterJobHandle
-from cw_snapshot.coordinator.jobs.handle import JobEnvironment
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
-from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.operations.jobs.cluster import ClusterJobHandle
+from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords, OpenMigration
-from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.epochs import Epochs
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords, OpenMigration
+from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.state.store.directory import DirectoryStore
+from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
 
 
 class Agent:

@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.policy.healing import health_checker
@@ -22,8 +23,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.lab import certificates
 
 PATIENCE = 60

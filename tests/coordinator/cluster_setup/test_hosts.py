@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster_setup.hosts import HostAddressError, HostListError, parse_hosts, resolve
+from cw_snapshot.coordinator.admin.setup.hosts import HostAddressError, HostListError, parse_hosts, resolve
 
 
 def test_names_with_addresses() -> None:

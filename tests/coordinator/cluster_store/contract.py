@@ -15,15 +15,15 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.interface import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.store.interface import (
     MAX_DOCUMENT_BYTES,
     ClusterStore,
     StoreConflictError,
     StoredDocument,
 )
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import InternalError, LimitError
 from tests.engine import eventually
 
@@ -31,8 +31,8 @@ RIVALS = 8
 _HOLDER = """
 import sys
 from pathlib import Path
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import CwError
 
 store = open_store(Settings(state_dir=Path(sys.argv[1]), cluster=Path(sys.argv[2]) if sys.argv[2] else None))

@@ -15,20 +15,20 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.etcd import client, health, keys
-from cw_snapshot.coordinator.cluster_store.etcd import etcd_subset_pb2 as api
-from cw_snapshot.coordinator.cluster_store.etcd.client import DEADLINE_SECONDS
-from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
-from cw_snapshot.coordinator.cluster_store.interface import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.settings_checks import check_store
+from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.state.store.etcd import client, health, keys
+from cw_snapshot.coordinator.state.store.etcd import etcd_subset_pb2 as api
+from cw_snapshot.coordinator.state.store.etcd.client import DEADLINE_SECONDS
+from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.state.store.interface import (
     ClusterStoreDeniedError,
     ClusterStoreFullError,
     ClusterStoreUnreachableError,
     HoldLostError,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.diagnostics.settings_checks import check_store
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.errors import InternalError, LimitError
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import LabEtcd

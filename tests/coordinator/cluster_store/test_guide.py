@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.opening import open_store
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.lab.etcd import program
 from tests.engine import COMMAND, eventually
 

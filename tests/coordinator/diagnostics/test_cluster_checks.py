@@ -21,12 +21,12 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, NodeCertificateError
 from cw_snapshot.coordinator.diagnostics.certificate_expiry import CertificateExpiry
 from cw_snapshot.coordinator.diagnostics.cluster_checks import check_nodes
 from cw_snapshot.coordinator.diagnostics.node_checkups import NodeCheckup
+from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.node.server import listener_options
 from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.snapshot.findings import Severity
 from tests.coordinator.protocol.test_tls import PAST, written
 from tests.engine import eventually

@@ -9,9 +9,13 @@ from random import Random
 
 import pytest
 
-from cw_snapshot.coordinator.diagnostics.link_faults import PathComparison, PathResult
-from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest, max_rounds, networks_of, rounds
-from cw_snapshot.coordinator.diagnostics.link_test import LinkTestTooShortError, missing_nics, round_seconds
+from cw_snapshot.coordinator.diagnostics.links.bandwidth import (
+    LinkTestTooShortError,
+    missing_nics,
+    round_seconds,
+)
+from cw_snapshot.coordinator.diagnostics.links.faults import PathComparison, PathResult
+from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest, max_rounds, networks_of, rounds
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
 

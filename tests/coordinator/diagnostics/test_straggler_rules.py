@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from cw_snapshot.coordinator.diagnostics import stragglers
-from cw_snapshot.coordinator.diagnostics.straggler_rules import (
+from cw_snapshot.coordinator.diagnostics.links import stragglers
+from cw_snapshot.coordinator.diagnostics.links.straggler_rules import (
     CollectiveMark,
     CommunicatorTimes,
     LaneStats,

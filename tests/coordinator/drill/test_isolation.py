@@ -11,7 +11,7 @@ import pytest
 REMOVED_MEANWHILE = """
 import os, subprocess, sys
 from pathlib import Path
-from cw_snapshot.coordinator.drill import isolation
+from cw_snapshot.coordinator.admin.drill import isolation
 
 folder, protect = Path(sys.argv[1]), isolation._protect
 subprocess.run(["mount", "-t", "tmpfs", "none", folder / "gone"], check=True)

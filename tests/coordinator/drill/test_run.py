@@ -10,11 +10,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from cw_snapshot.coordinator.drill import run
-from cw_snapshot.coordinator.drill.isolation import paths_to_protect
-from cw_snapshot.coordinator.drill.progress_check import group_by_rank
-from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, check_free_memory, prefer_for_oom_kill
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.admin.drill import run
+from cw_snapshot.coordinator.admin.drill.isolation import paths_to_protect
+from cw_snapshot.coordinator.admin.drill.progress_check import group_by_rank
+from cw_snapshot.coordinator.admin.drill.run import (
+    NoRoomForDrillError,
+    check_free_memory,
+    prefer_for_oom_kill,
+)
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from cw_snapshot.cli.network_probe_cmd import verdict_lines
-from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest
-from cw_snapshot.coordinator.fabric.clocks import one_way_delays, pair_lines
-from cw_snapshot.coordinator.fabric.links import find_links
-from cw_snapshot.coordinator.fabric.plan import plan_flows, routed_networks
-from cw_snapshot.coordinator.fabric.readings import DelayEnvelopes, join_readings
-from cw_snapshot.coordinator.fabric.run import _name_in_dns
+from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines
+from cw_snapshot.coordinator.diagnostics.fabric.links import find_links
+from cw_snapshot.coordinator.diagnostics.fabric.plan import plan_flows, routed_networks
+from cw_snapshot.coordinator.diagnostics.fabric.readings import DelayEnvelopes, join_readings
+from cw_snapshot.coordinator.diagnostics.fabric.run import _name_in_dns
+from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
 from tests.coordinator.fabric.fat_tree import FatTree
 
 SPINE = ("agg0.1", "leaf2")

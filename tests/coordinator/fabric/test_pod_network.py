@@ -8,9 +8,9 @@ import pytest
 
 from cw_snapshot.cli.network_probe_cmd import verdict_lines
 from cw_snapshot.cli.status_page.fabric_picture import network_section
-from cw_snapshot.coordinator.cluster_file import ClusterFile, KubernetesConfig
-from cw_snapshot.coordinator.fabric import audit_findings
-from cw_snapshot.coordinator.fabric.run import ProbeRun
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.diagnostics.fabric import audit_findings
+from cw_snapshot.coordinator.diagnostics.fabric.run import ProbeRun
 from cw_snapshot.coordinator.node.probing import answers
 from tests import fabric_verdicts
 from tests.coordinator.fabric.fat_tree import FatTree

@@ -14,13 +14,13 @@ from unittest.mock import patch
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing import answers, run
 from cw_snapshot.coordinator.node.probing.counting import ArrivalCounter
 from cw_snapshot.coordinator.node.probing.prober import Prober, ReceivedProbe, open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
 from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
 from cw_snapshot.coordinator.protocol.messages import probes
-from cw_snapshot.coordinator.settings import Settings
 from tests.engine import eventually
 
 KEY = bytes(range(16)).hex()

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from cw_snapshot.coordinator.inspect.diff import ListDiff, compare_snapshots, pair_up
-from cw_snapshot.coordinator.inspect.view import FileView, ProcessView, TreeView
-from cw_snapshot.coordinator.redaction import Redactor
+from cw_snapshot.coordinator.admin.status.diff import ListDiff, compare_snapshots, pair_up
+from cw_snapshot.coordinator.admin.status.view import FileView, ProcessView, TreeView
+from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.snapshot.memory.image_layout import DumpedMapping
 from cw_snapshot.storage.read.page_diff import PageDiff, PageSpans
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, assess_outage
-from cw_snapshot.coordinator.inspect.risk import JobOverview, TimelineEvent
+from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, assess_outage
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, TimelineEvent
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 
 JOB = JobOverview("j", "unknown", 100, nodes=["n1", "n2"], should_run=True)

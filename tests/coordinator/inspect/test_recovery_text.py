@@ -2,7 +2,7 @@
 
 import pytest
 
-from cw_snapshot.coordinator.inspect.recoveries import recovery_text
+from cw_snapshot.coordinator.admin.status.recoveries import recovery_text
 
 RECOVERY = {"outage_seconds": None, "redone_seconds": 1.4, "redone_steps": 3}
 

@@ -12,24 +12,24 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.inspect import report_bundle
-from cw_snapshot.coordinator.inspect.report_bundle import (
+from cw_snapshot.coordinator.admin.status import report_bundle
+from cw_snapshot.coordinator.admin.status.report_bundle import (
     ReportBundle,
     ReportExistsError,
     head_and_tail,
     make_report,
     write_report,
 )
-from cw_snapshot.coordinator.records.operation_records import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.redaction import HIDDEN
+from cw_snapshot.coordinator.state.operation_records import (
     OperationNotFoundError,
     find_operation,
     status_of,
 )
-from cw_snapshot.coordinator.records.operations.recording import operation
-from cw_snapshot.coordinator.redaction import HIDDEN
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.operations.recording import operation
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot import work_folder
+from cw_snapshot.snapshot.kernel import work_folder
 
 PLANTED = "Hunter2-Hunter2"
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cw_snapshot.coordinator.inspect.risk import (
+from cw_snapshot.coordinator.admin.status.risk import (
     JobOverview,
     RiskLevel,
     TimelineEvent,

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.lab import certificates
 
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.kubernetes.peers import addresses_of
-from cw_snapshot.coordinator.kubernetes.pods import PodInfo
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.schedulers.kubernetes.peers import addresses_of
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import PodInfo
 from cw_snapshot.lab import certificates
 
 

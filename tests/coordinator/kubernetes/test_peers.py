@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster_file import ClusterFile, KubernetesConfig
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.kubernetes.certificates import issue
-from cw_snapshot.coordinator.kubernetes.peers import ClusterFileWriter, addresses_of
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.protocol.tls import CertificateError
+from cw_snapshot.coordinator.schedulers.kubernetes.certificates import issue
+from cw_snapshot.coordinator.schedulers.kubernetes.peers import ClusterFileWriter, addresses_of
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/ours/endpointslices"
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pod_checks import pod_refusals
-from cw_snapshot.coordinator.kubernetes.pod_release import CONTROLLER, INDEX
-from cw_snapshot.coordinator.kubernetes.pods import CORDON
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_checks import pod_refusals
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import CONTROLLER, INDEX
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import CORDON
 
 HOST = "kubernetes.io/hostname"
 ADMITTED = {"kueue.x-k8s.io/workload": "job-big-1a2b3"}

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.kubernetes.pods import PodInfo
 from cw_snapshot.coordinator.policy.config.model import JobSelector, PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules, selects
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import PodInfo
 from tests.coordinator.policy.test_runner import World
 
 JOB = RunningJob("nlp.llama", 0, 0.0, {"kubernetes.pod": "llama-x"}, namespace="nlp")

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster_file import KubernetesConfig
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.cluster_store.kubernetes.objects import object_name
-from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
-from cw_snapshot.coordinator.state import StateDamagedError
+from cw_snapshot.coordinator.config.cluster_file import KubernetesConfig
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.state.store.kubernetes.objects import object_name
+from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import ask_all
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, interruptible
 
 
 @pytest.mark.parametrize("only_reads", [True, False])

@@ -9,22 +9,22 @@ from unittest.mock import Mock
 
 import pytest
 
-from cw_snapshot.coordinator.migration.plan import MigrationRequest
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.rollback_trees import describe
-from cw_snapshot.coordinator.node.migration.commit import PreparedRecord, PreparedState
-from cw_snapshot.coordinator.node.migration.source import SourceParticipant
-from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.phases.migration.commit import PreparedRecord, PreparedState
+from cw_snapshot.coordinator.node.phases.migration.source import SourceParticipant
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire, to_wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.local import new_record, tree_store
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 
 STANDBY = "7-1"
 OPERATION = "20260102T030405Z-migrate-0123abcd"

@@ -6,8 +6,8 @@ from contextlib import nullcontext
 from datetime import timedelta
 from types import SimpleNamespace
 
-from cw_snapshot.coordinator.migration.flow_check import FlowEnd, check_container_flows
 from cw_snapshot.coordinator.node.topics import UnknownTopicError
+from cw_snapshot.coordinator.operations.migration.flow_check import FlowEnd, check_container_flows
 from cw_snapshot.coordinator.protocol import deadlines
 
 PAIR = (FlowEnd("n3", 1, "7-7", "10.0.0.3"), FlowEnd("n1", 0, "", "10.0.0.1"))

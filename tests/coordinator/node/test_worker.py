@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import worker as worker_module
-from cw_snapshot.coordinator.node.operations.participant import Participant
+from cw_snapshot.coordinator.node.phases.participant import Participant
 from cw_snapshot.coordinator.node.worker import OperationWorker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, BarrierParticipant, Phase
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
@@ -17,7 +18,6 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.storage.format.compression import Compression

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations import connections
-from cw_snapshot.snapshot.tcp import resets
-from cw_snapshot.snapshot.tcp.in_transit import ConnectionInTransitError, InTransitEnd
+from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
+from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.network.tcp.in_transit import ConnectionInTransitError, InTransitEnd
 from tests.coordinator.migration.test_rerouting import JOB, NODES, tcp
 
 QUEUED = InTransitEnd("10.0.0.2", 80, "10.0.0.1", 5, queued=True, complete=False, empty=False)

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, interruptible
 from cw_snapshot.coordinator.operations import phase_driver
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
@@ -22,7 +23,6 @@ from cw_snapshot.coordinator.protocol.transport import BytesDone, InboxMessage, 
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
-from cw_snapshot.coordinator.signals import InterruptedBySignalError, interruptible
 from cw_snapshot.errors import InternalError
 
 EPOCH = 7

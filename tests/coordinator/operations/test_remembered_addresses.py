@@ -7,14 +7,14 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from cw_snapshot.coordinator.migration.rerouting import Rerouting
+from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, Placement, place
 from cw_snapshot.coordinator.operations.remembered_addresses import (
     first_nodes_of,
     keep_remembered,
     return_to_first_nodes,
 )
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.network.addresses import AddressMap
 

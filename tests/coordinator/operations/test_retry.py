@@ -6,15 +6,15 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.node.phases.take_errors import JobEndedError, TakeAbortedError
 from cw_snapshot.coordinator.operations import retry
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier
 from cw_snapshot.coordinator.protocol.wire.remote_errors import from_text, to_text
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.guard import GuardTookOverError, JobHarmedError
+from cw_snapshot.snapshot.process.guard import GuardTookOverError, JobHarmedError
 from cw_snapshot.snapshot.take.errors import TreeChangedError
 
 RACE = from_text(to_text(TreeChangedError()), "n1")

@@ -13,8 +13,10 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take import TakeParticipant
-from cw_snapshot.coordinator.node.operations.take_errors import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.node.phases.take import TakeParticipant
+from cw_snapshot.coordinator.node.phases.take_errors import (
     CommitTooLargeError,
     JobEndedError,
     TakeAbortedError,
@@ -24,16 +26,14 @@ from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import _previous_snapshot, take
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, new_record
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.criu.session import CriuDiedError
-from cw_snapshot.snapshot.guard import JobHarmedError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
-from cw_snapshot.snapshot.timing import PauseTimes
+from cw_snapshot.snapshot.kernel.timing import PauseTimes
+from cw_snapshot.snapshot.process.guard import JobHarmedError
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 

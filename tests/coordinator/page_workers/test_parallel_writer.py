@@ -12,16 +12,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations import upload
-from cw_snapshot.coordinator.page_workers.parallel_writer import ParallelWriter
-from cw_snapshot.coordinator.page_workers.process import (
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
+from cw_snapshot.coordinator.dataplane.page_workers.process import (
     PROCESS_BYTES,
     PageWorker,
     PageWorkerDiedError,
     needs_worker,
 )
-from cw_snapshot.coordinator.page_workers.store_task import StoreStatus, StoreTask
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.store_task import StoreStatus, StoreTask
+from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.storage.backends.urls import open_backend

@@ -10,9 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor, LatestVerdict
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, LatestVerdict
+from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 from cw_snapshot.coordinator.policy.healing.health_issues import (
     NicReading,
@@ -20,6 +19,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     issues_from_readings,
 )
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from tests.coordinator.policy.ward import Ward
 from tests.fabric_verdicts import verdict
 

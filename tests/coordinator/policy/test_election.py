@@ -14,8 +14,8 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStore, ClusterStoreUnreachableError
-from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
@@ -28,15 +28,15 @@ from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES, cl
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.records import leader
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record, now_text, tree_store
-from cw_snapshot.coordinator.records.leader import NotLeaderError
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state import leader
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.local import JobStore, new_record, now_text, tree_store
+from cw_snapshot.coordinator.state.leader import NotLeaderError
+from cw_snapshot.coordinator.state.store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import POLICY, World
 from tests.coordinator.policy.ward import Ward
 from tests.etcd import EmptyEtcd

@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.cluster.agents import NoClusterError
-from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.healing import healer
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
@@ -28,9 +29,8 @@ from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError
 from tests.coordinator.policy.ward import RECOVERED, Ward, rules_with
 

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.status_page.page import render
-from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.admin.status.overview import read_overview
+from cw_snapshot.coordinator.admin.status.unhealed import unhealed_jobs
 from cw_snapshot.coordinator.cluster.agents import NoClusterError
-from cw_snapshot.coordinator.inspect.overview import read_overview
-from cw_snapshot.coordinator.inspect.unhealed import unhealed_jobs
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.healing import healer
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport, Liveness
@@ -24,12 +25,11 @@ from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, LocalPolicy
 from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
-from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
-from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.state.jobs.local import new_record, now_text
+from cw_snapshot.coordinator.state.jobs.user_view import UserJobRecords
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import POLICY, World
 from tests.coordinator.policy.ward import Ward, rules_with
 

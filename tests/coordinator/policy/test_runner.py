@@ -15,8 +15,10 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
-from cw_snapshot.coordinator.fabric.monitor import FabricMonitor
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
+from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
@@ -37,13 +39,11 @@ from cw_snapshot.coordinator.policy.runner import (
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
-from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.local import JobStore, new_record
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.ward import Ward
 from tests.fabric_verdicts import verdict
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
-from cw_snapshot.coordinator.settings import Settings
 from tests.coordinator.policy.ward import Ward
 
 RECOVERS = "on_node_loss: recover"

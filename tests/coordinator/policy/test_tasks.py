@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy import subprocesses, tasks
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
@@ -23,7 +24,6 @@ from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-from cw_snapshot.coordinator.settings import Settings
 
 TOOK = {
     "snapshot": "S",

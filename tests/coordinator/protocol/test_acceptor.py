@@ -16,14 +16,15 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.cache import peers
-from cw_snapshot.coordinator.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane import page_stream
+from cw_snapshot.coordinator.dataplane.cache import peers
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.monitoring import link_probe
-from cw_snapshot.coordinator.protocol import acceptor, page_stream
+from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.lab import certificates
 from tests.engine import eventually
 

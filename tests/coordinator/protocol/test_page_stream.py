@@ -17,9 +17,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.protocol import page_stream
-from cw_snapshot.coordinator.protocol.encrypted_connection import _WAKE_BYTES, EncryptedConnection
-from cw_snapshot.coordinator.protocol.page_stream import (
+from cw_snapshot.coordinator.dataplane import page_stream
+from cw_snapshot.coordinator.dataplane.page_stream import (
     LARGEST_BATCH,
     MIN_LANES,
     WINDOW,
@@ -29,6 +28,7 @@ from cw_snapshot.coordinator.protocol.page_stream import (
     PageStreamReceiver,
     PageStreamSender,
 )
+from cw_snapshot.coordinator.protocol.encrypted_connection import _WAKE_BYTES, EncryptedConnection
 from cw_snapshot.snapshot.criu.images import VMA_ANON_PRIVATE, Vma
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.memory.pages import ProcessSink

@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.recovery.lost_trees import (
+from cw_snapshot.coordinator.cluster.lost_trees import (
     TreeRecord,
     assess_loss,
     is_outdated,
@@ -19,6 +18,7 @@ from cw_snapshot.coordinator.recovery.lost_trees import (
     unreachable_trees,
 )
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.storage.format.commit import Commit, NodeManifest
 
 JOB = ClusterJob("job", 1, ["a", "b"], [], "2001")

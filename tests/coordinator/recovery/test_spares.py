@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.cluster import spares
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
-from cw_snapshot.coordinator.cluster_file import SCHEMA
-from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.recovery import spares
-from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord
-from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey
-from cw_snapshot.coordinator.recovery.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord
+from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey
+from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.store.interface import HoldLostError
 
 ONE, TWO = ClusterJob("one", 0, ["a"], [], ""), ClusterJob("two", 0, ["b"], [], "")
 

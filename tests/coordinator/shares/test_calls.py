@@ -12,13 +12,13 @@ from pathlib import Path
 import grpc
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import Agent
+from cw_snapshot.coordinator.node.quotas import calls
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares import calls
 from cw_snapshot.errors import LimitError
 from cw_snapshot.lab import certificates
 

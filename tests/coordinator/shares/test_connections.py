@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.node import local_socket
-from cw_snapshot.coordinator.shares import connections
-from cw_snapshot.coordinator.shares.slots import SlotLimit
+from cw_snapshot.coordinator.node.quotas import connections
+from cw_snapshot.coordinator.node.quotas.slots import SlotLimit
 from cw_snapshot.coordinator.standby.service import LIMITS
 from tests.engine import eventually
 

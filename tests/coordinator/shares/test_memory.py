@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.upload import tree_writer
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares import writer as sharing
-from cw_snapshot.coordinator.shares.memory import MemoryClaim, MemoryShare, allowance
-from cw_snapshot.snapshot import work_folder
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane import budgeted_writer as sharing
+from cw_snapshot.coordinator.dataplane.memory_budget import MemoryClaim, MemoryShare, allowance
+from cw_snapshot.coordinator.node.phases.upload import tree_writer
+from cw_snapshot.snapshot.kernel import work_folder
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.read.bytes_streams import BytesSource
@@ -38,7 +38,7 @@ def test_owners_share_evenly_however_many_takes_they_have() -> None:
 
 def test_a_killed_take_gives_its_share_back(tmp_path: Path) -> None:
     code = (
-        "import pathlib, sys; from cw_snapshot.coordinator.shares.memory import MemoryShare\n"
+        "import pathlib, sys; from cw_snapshot.coordinator.dataplane.memory_budget import MemoryShare\n"
         f"print(MemoryShare(pathlib.Path(sys.argv[1]), 'bob', {MACHINE}).renew(0), flush=True); input()"
     )
     words = [sys.executable, "-c", code, str(tmp_path)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotCounter, SlotLimit
+from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.errors import LimitError
 
 

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from cw_snapshot.cli.main import run
 from cw_snapshot.snapshot.containers import namespaces
-from cw_snapshot.snapshot.metadata import platform_info
+from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.storage.catalog.bad_marks import mark_bad
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.containers.runtimes import Podman

@@ -10,7 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.cost.collapse import LEAST_PAGES, CollapseCandidate, collapse, populated_ranges
+from cw_snapshot.snapshot.preflight.prediction.collapse import (
+    LEAST_PAGES,
+    CollapseCandidate,
+    collapse,
+    populated_ranges,
+)
 
 HUGE = 2 << 20
 PAGE = 4096

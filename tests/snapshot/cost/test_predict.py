@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.operations.take_errors import PauseTooLongError, refuse_if_too_long
-from cw_snapshot.snapshot.cost.predict import (
+from cw_snapshot.coordinator.node.phases.take_errors import PauseTooLongError, refuse_if_too_long
+from cw_snapshot.snapshot.preflight.prediction.predict import (
     Calibration,
     ForkSize,
     MeasuredRates,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.snapshot.descriptors.folder_positions import RECORDED_NAMES, NameComparison, compare
+from cw_snapshot.snapshot.files.descriptors.folder_positions import RECORDED_NAMES, NameComparison, compare
 
 MANY = [str(number) for number in range(RECORDED_NAMES)]
 

@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.descriptors import image_findings, node_findings, table
-from cw_snapshot.snapshot.descriptors.locks import JobFileLock
-from cw_snapshot.snapshot.descriptors.needs import NodeNeeds
-from cw_snapshot.snapshot.descriptors.table import DescriptorInfo, DescriptorType
+from cw_snapshot.snapshot.files.descriptors import image_findings, node_findings, table
+from cw_snapshot.snapshot.files.descriptors.locks import JobFileLock
+from cw_snapshot.snapshot.files.descriptors.needs import NodeNeeds
+from cw_snapshot.snapshot.files.descriptors.table import DescriptorInfo, DescriptorType
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 PROJECT = Path(__file__).parents[3]

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu.images import VMA_ANON_PRIVATE, VMA_FILE_PRIVATE, Vma
-from cw_snapshot.snapshot.export.pages import joined, written_zeros
+from cw_snapshot.snapshot.images.export.pages import joined, written_zeros
 
 
 def mapping(start: int, end: int, *, anonymous: bool) -> Vma:

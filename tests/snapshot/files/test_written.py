@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.files.restore.comparison import decide_all
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take import copy_selection, file_capture, mtimes
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
-from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
+from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.preflight import restorability
 from tests.snapshot.files.take.test_file_capture import ROOT, completed, content, record
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import ImageDamagedError
-from cw_snapshot.snapshot.image_edits.skeleton import (
+from cw_snapshot.snapshot.images.edits.skeleton import (
     _PID_ROOM,
     StrayTasksError,
     check_no_stray_tasks,

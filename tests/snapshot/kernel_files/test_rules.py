@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.snapshot.files.proc_sys import open_files
+from cw_snapshot.snapshot.files.proc_sys.cgroup_files import CgroupView
+from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFile, KernelFileKind, kind_of
+from cw_snapshot.snapshot.files.proc_sys.rules import KernelFileAction, decide
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
-from cw_snapshot.snapshot.kernel_files import open_files
-from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupView
-from cw_snapshot.snapshot.kernel_files.open_files import KernelFile, KernelFileKind, kind_of
-from cw_snapshot.snapshot.kernel_files.rules import KernelFileAction, decide
 
 TOP = "/sys/fs/cgroup"
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.libraries.budget import BUDGET
-from cw_snapshot.snapshot.libraries.selection import MappedLibrary, choose
-from cw_snapshot.snapshot.libraries.take import LibrarySource, is_old_copy
+from cw_snapshot.snapshot.files.libraries.budget import BUDGET
+from cw_snapshot.snapshot.files.libraries.selection import MappedLibrary, choose
+from cw_snapshot.snapshot.files.libraries.take import LibrarySource, is_old_copy
 
 MIB = 1 << 20
 LIB = "/usr/lib/x86_64-linux-gnu"

@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import DumpedTask
-from cw_snapshot.snapshot.metadata.describe import process_metadata_from_images
+from cw_snapshot.snapshot.images.metadata.describe import process_metadata_from_images
 
 CORE_MAGIC = struct.pack("<II", 0x54564319, 0x55053847)
 TASK = DumpedTask(7, 2, 2, 2, (7, 8, 9))

@@ -9,8 +9,12 @@ import pytest
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Severity
-from cw_snapshot.snapshot.metadata import platform_info
-from cw_snapshot.snapshot.metadata.platform_info import check_compatibility, describe_machine, instructions_in
+from cw_snapshot.snapshot.images.metadata import platform_info
+from cw_snapshot.snapshot.images.metadata.platform_info import (
+    check_compatibility,
+    describe_machine,
+    instructions_in,
+)
 
 
 def criu(*version: int) -> Criu:

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.tuning.fitting import fit
-from cw_snapshot.snapshot.tuning.numa_policies import BIND
-from cw_snapshot.snapshot.tuning.records import (
+from cw_snapshot.snapshot.process.attributes.fitting import fit
+from cw_snapshot.snapshot.process.attributes.numa_policies import BIND
+from cw_snapshot.snapshot.process.attributes.records import (
     CpuAllocation,
     NumaPolicy,
     PolicyRange,

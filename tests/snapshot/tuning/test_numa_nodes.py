@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from cw_snapshot.snapshot.tuning import numa_nodes, numa_policies
-from cw_snapshot.snapshot.tuning.records import NumaPolicy
+from cw_snapshot.snapshot.process.attributes import numa_nodes, numa_policies
+from cw_snapshot.snapshot.process.attributes.records import NumaPolicy
 
 
 def test_the_kernel_tells_the_node_of_memory_and_of_a_file() -> None:

@@ -12,10 +12,16 @@ from hypothesis import strategies as st
 
 from cw_snapshot._system.destinations import Destination, spans_of
 from cw_snapshot.snapshot.kernel.vm_io import Piece
-from cw_snapshot.snapshot.tuning import allocations, numa_policies
-from cw_snapshot.snapshot.tuning.numa_policies import BIND, PREFER
-from cw_snapshot.snapshot.tuning.records import NumaPolicy, PolicyRange, ProcessTuning, ThreadTuning, Tuning
-from cw_snapshot.snapshot.tuning.restore import RestoredTuning
+from cw_snapshot.snapshot.process.attributes import allocations, numa_policies
+from cw_snapshot.snapshot.process.attributes.numa_policies import BIND, PREFER
+from cw_snapshot.snapshot.process.attributes.records import (
+    NumaPolicy,
+    PolicyRange,
+    ProcessTuning,
+    ThreadTuning,
+    Tuning,
+)
+from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
 
 NODES = allocations.nodes_of(os.getpid())
 

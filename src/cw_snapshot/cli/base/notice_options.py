@@ -9,7 +9,7 @@ import click
 
 from cw_snapshot.cli.base.command import note
 from cw_snapshot.cli.base.parameters import renamed_option
-from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
+from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.errors import UsageError
 
 _GRACE = "30s"

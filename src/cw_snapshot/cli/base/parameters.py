@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.coordinator.config.settings import parse_duration
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

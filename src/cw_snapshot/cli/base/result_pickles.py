@@ -3,13 +3,12 @@ different cw-snapshot releases.
 
 Releases before 0.2.0 send and expect one pickle, which names modules and classes as they had them. So the
 agent sends two: first one that names only what every release has, then the exact one. An old client stops
-reading after the first.
+reading after the first. Both name modules as 56b7c01c had them.
 """
 
 from __future__ import annotations
 
 import io
-import pickle
 import re
 from contextlib import suppress
 from copy import deepcopy
@@ -20,6 +19,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.legacy import pickles
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 _NEWER_FIELDS = {"TakeReport": "retries", "RestoreReport": "start_findings"}
@@ -36,8 +36,8 @@ _MOVED = {
     "PluginStats": ("snapshot.memory.shadows.journal", "PluginStats"),
     "WriteStats": ("storage.write.stats", "WriteStats"),
 }
-"""The present module and name of each class that an older agent's pickled `TakeReport` refers to, by its old
-class name.
+"""The module and name in 56b7c01c of each class that an older agent's pickled `TakeReport` refers to, by its
+old class name.
 """
 
 
@@ -45,7 +45,7 @@ def dumps(result: object) -> bytes:
     """Pickle a result for a client of any release."""
     first = io.BytesIO()
     _PortablePickler(first).dump(result)
-    return first.getvalue() + pickle.dumps(result)
+    return first.getvalue() + pickles.dumps(result)
 
 
 def loads(data: bytes, status: int) -> object:
@@ -56,7 +56,7 @@ def loads(data: bytes, status: int) -> object:
     stream = io.BytesIO(data)
     result = _PortableUnpickler(stream).load()
     with suppress(EOFError, ImportError, AttributeError):  # the agent is older or newer than we are
-        result = pickle.load(stream)  # noqa: S301
+        result = pickles.ReleasedUnpickler(stream).load()
     if isinstance(result, CwError):
         result.exit_code = ExitCode(status)
         result.code = vars(result).get("_code", result.code)
@@ -64,7 +64,7 @@ def loads(data: bytes, status: int) -> object:
     return result
 
 
-class _PortablePickler(pickle.Pickler):
+class _PortablePickler(pickles.ReleasedPickler):
     """A pickler whose output any release of cw-snapshot can load: it refers only to classes that all releases
     have in the same module.
     """
@@ -82,10 +82,10 @@ class _PortablePickler(pickle.Pickler):
                     findings=local.findings, to_json=partial(deepcopy, local.to_json())
                 )
             return object.__new__, (type(obj),), (None, state)
-        return NotImplemented
+        return super().reducer_override(obj)
 
 
-class _PortableUnpickler(pickle.Unpickler):
+class _PortableUnpickler(pickles.ReleasedUnpickler):
     """An unpickler that maps the class names in a pickle from an older agent to today's classes."""
 
     def find_class(self, module: str, name: str) -> Any:

@@ -11,7 +11,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, absolute
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.coordinator.settings import CONFIG_FILE
+from cw_snapshot.coordinator.config.settings import CONFIG_FILE
 from cw_snapshot.errors import UsageError
 
 ETC = Path(CONFIG_FILE).parent
@@ -52,7 +52,7 @@ def named_hosts(
 
     :param more: further nodes.
     """
-    from cw_snapshot.coordinator.cluster_setup.hosts import parse_hosts, slurm_hosts
+    from cw_snapshot.coordinator.admin.setup.hosts import parse_hosts, slurm_hosts
 
     if partition is not None and not partition.strip():
         raise UsageError(what="--partition needs a name")

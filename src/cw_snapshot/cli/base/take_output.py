@@ -14,9 +14,9 @@ from cw_snapshot.cli.base.tables import print_table, printable, size_text
 from cw_snapshot.snapshot.findings import Finding, Severity, label, merge_similar
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
-    from cw_snapshot.coordinator.node.operations.take_report import CollapseReport, TreeTakeReport
-    from cw_snapshot.snapshot.cost.predict import PauseParts, Prediction, TreeSize
+    from cw_snapshot.coordinator.node.phases.take_report import CollapseReport, TreeTakeReport
+    from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
+    from cw_snapshot.snapshot.preflight.prediction.predict import PauseParts, Prediction, TreeSize
 
 _LEAST_SHOWN = 50e-6
 """The shortest step of a take's pause, in seconds, that gets a line of its own in the printed breakdown."""

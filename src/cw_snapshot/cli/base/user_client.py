@@ -17,11 +17,11 @@ from pathlib import Path
 from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads, print_json_error
 from cw_snapshot.cli.base.user_rules import UserRequest
+from cw_snapshot.coordinator.config.settings import USER_SOCKET, SettingsError, load_settings
+from cw_snapshot.coordinator.host.resource_limits import callers_limits
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, warn_once
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
 from cw_snapshot.coordinator.node.local_socket import credentials
-from cw_snapshot.coordinator.resource_limits import callers_limits
-from cw_snapshot.coordinator.settings import USER_SOCKET, SettingsError, load_settings
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 PACKET = 1 << 15

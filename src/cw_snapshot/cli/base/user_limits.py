@@ -7,9 +7,9 @@ from typing import Any
 
 from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base import user_client as packets
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.connections import SocketLimits
-from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotLimit
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
+from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotLimit
 from cw_snapshot.errors import CwError
 
 LARGEST_REQUEST = 1 << 20

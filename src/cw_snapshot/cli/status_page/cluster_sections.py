@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
-from cw_snapshot.coordinator.inspect.outages import NodeCondition, NodeOverview, OutageReport
-from cw_snapshot.coordinator.inspect.overview import StatusOverview
-from cw_snapshot.coordinator.inspect.risk import JobOverview
+from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.risk import JobOverview
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""

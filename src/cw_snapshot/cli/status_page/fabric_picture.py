@@ -14,7 +14,7 @@ from cw_snapshot.cli.status_page.cluster_sections import first_few
 from cw_snapshot.cli.status_page.markup import Html, tag
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.fabric.verdict import DrawnLink, NetworkVerdict
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import DrawnLink, NetworkVerdict
 
 _WIDTH, _ROW, _BOX, _LETTER, _GAP = 1100, 110, 24, 7.5, 8
 """In the picture's units: its width, the distance of two tiers, the height of a name's box, the width of a

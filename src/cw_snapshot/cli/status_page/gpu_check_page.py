@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from cw_snapshot.cli.status_page.findings_page import render_findings
 from cw_snapshot.cli.status_page.texts import count_text
-from cw_snapshot.coordinator.gpu_check.questions import PARTS
-from cw_snapshot.coordinator.gpu_check.verdicts import GpuCheckReport
+from cw_snapshot.coordinator.admin.gpu_check.questions import PARTS
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import GpuCheckReport
 
 
 def subject(report: GpuCheckReport) -> str:

@@ -9,9 +9,9 @@ from cw_snapshot.cli.status_page import cluster_sections
 from cw_snapshot.cli.status_page.fabric_picture import network_section
 from cw_snapshot.cli.status_page.markup import SCRIPT, Html, document, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
-from cw_snapshot.coordinator.inspect.overview import StatusOverview
-from cw_snapshot.coordinator.inspect.remote_status import RECENT
-from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.remote_status import RECENT
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 
 _TITLES = {
     RiskLevel.RISK: "At risk",

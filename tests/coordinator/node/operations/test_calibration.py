@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations import calibration as machine
-from cw_snapshot.snapshot.cost import calibration
-from cw_snapshot.snapshot.cost.predict import Calibration
+from cw_snapshot.coordinator.node.phases import calibration as machine
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.preflight.prediction import calibration
+from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
 
 SLOW = Calibration(
     page_seconds=9e-8, byte_seconds=9e-10, look_seconds=9e-6, cores=calibration.cores(), measured=True

@@ -7,13 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations import cleanup
-from cw_snapshot.coordinator.node.operations.cleanup import find_leftovers, recover_dead_operations
-from cw_snapshot.snapshot import guard, work_folder
-from cw_snapshot.snapshot.guard import JobHarmedError, RepairKilledError, TreeBusyError, check_no_overlap
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.coordinator.node.phases import cleanup
+from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers, recover_dead_operations
+from cw_snapshot.snapshot.kernel import procfs, work_folder
 from cw_snapshot.snapshot.kernel.tree import find
-from cw_snapshot.snapshot.work_folder import WorkFolder, abandoned_folders
+from cw_snapshot.snapshot.kernel.work_folder import WorkFolder, abandoned_folders
+from cw_snapshot.snapshot.process import guard
+from cw_snapshot.snapshot.process.guard import (
+    JobHarmedError,
+    RepairKilledError,
+    TreeBusyError,
+    check_no_overlap,
+)
 
 ROOT = 7
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
+from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.node.operations.take_predictor import collapsed
-from cw_snapshot.coordinator.open_repository import repository_name
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.cost.collapse import CollapseCandidate
-from cw_snapshot.snapshot.cost.predict import ForkSize, TreeSize
+from cw_snapshot.coordinator.config.open_repository import repository_name
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases.take_predictor import collapsed
+from cw_snapshot.snapshot.preflight.prediction.collapse import CollapseCandidate
+from cw_snapshot.snapshot.preflight.prediction.predict import ForkSize, TreeSize
 
 FORKS = (ForkSize(small_pages=2000, huge_pages=1, pid=7), ForkSize(small_pages=100, huge_pages=0, pid=8))
 FACTS = TreeSize(2, 2, 10, 0, 60, FORKS, private_bytes=9 << 20, shared_bytes=0, carried_bytes=0)

@@ -6,10 +6,10 @@ from typing import cast
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations import upload
-from cw_snapshot.coordinator.node.operations.upload import read_offsets, store_space_findings
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.cost.predict import Prediction
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.phases import upload
+from cw_snapshot.coordinator.node.phases.upload import read_offsets, store_space_findings
+from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
 
 
 def test_ranks_begin_apart() -> None:

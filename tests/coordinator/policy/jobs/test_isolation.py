@@ -16,8 +16,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.cli.status_page.page import render
-from cw_snapshot.coordinator.inspect import remote_status
-from cw_snapshot.coordinator.inspect.overview import read_overview
+from cw_snapshot.coordinator.admin.status import remote_status
+from cw_snapshot.coordinator.admin.status.overview import read_overview
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs, running_jobs
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
@@ -32,13 +34,11 @@ from cw_snapshot.coordinator.policy.schedule.due import (
     ScheduledJob,
 )
 from cw_snapshot.coordinator.policy.timetable import Timetable
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, now_text
-from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, new_record, now_text
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import World
 
 POLICY = """\

@@ -10,8 +10,8 @@ from cw_snapshot.coordinator.node import topics as handlers
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, NicReading, SensorReadings
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import records, topics
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.local import JobRecord
 from cw_snapshot.storage.write.stats import WriteStats
 
 

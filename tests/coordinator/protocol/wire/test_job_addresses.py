@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses, without_job_addresses
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire, to_wire
-from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 

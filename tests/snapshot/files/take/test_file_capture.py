@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
@@ -31,6 +30,7 @@ from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
 from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, PauseSpentError
 from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.preflight.prediction import tree_size
 
 ROOT = Path("/")
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.network.nccl.plugin_control import parse_answer
+from cw_snapshot.snapshot.gpu.nccl.plugin_control import parse_answer
 
 
 @seed(1)

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.operations.upload import default_memory
-from cw_snapshot.snapshot.cost.predict import Calibration, MeasuredRates, TreeSize, predict
+from cw_snapshot.coordinator.node.phases.upload import default_memory
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
@@ -23,6 +22,7 @@ from cw_snapshot.snapshot.preflight.job.shadow_budget import (
     limit_to_add,
     tasks_to_add,
 )
+from cw_snapshot.snapshot.preflight.prediction.predict import Calibration, MeasuredRates, TreeSize, predict
 
 MIB, GIB = 1 << 20, 1 << 30
 POD = MemoryGroup("/pod", 1000 * GIB, 200 * GIB, 0, 0, kills_all=True)

@@ -1,0 +1,134 @@
+"""`drill --same-step`: the drill's job loses its last tree, and must come back at the same step.
+
+Until that step the drill's job is an undisturbed copy. So all its ranks report the checksums of what they
+keep after one step and stand still, and the replay must end with the same checksums.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import IO, Any
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.host.signals import raise_if_interrupted
+from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
+from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery, SameStepReport
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.coordinator.state.jobs.termination import stop
+from cw_snapshot.snapshot.kernel import tree as trees
+
+_STEP_LIMIT = timedelta(minutes=10)
+_POLL_SECONDS = 0.1
+_MOST_REPORT_BYTES = 64 << 20
+
+
+@dataclass(slots=True)
+class DrilledReplay(SameStepReport):
+    """The field `same_step` of a drill's report."""
+
+    compared_tensors: int = 0
+    """How many tensors of all ranks equal the undisturbed copy's. 0 with the hook of an older release."""
+
+
+def check_replay(
+    job: ClusterJob, cluster: Cluster, stores: Sequence[JobStore], restore: Callable[[], object]
+) -> SameStepReport:
+    """Do what `recover` would do. The report has no skipped steps if that would be a rollback, or if the
+    replay differs from the undisturbed copy.
+
+    :param stores: the job records of each tree.
+    :param restore: restores the drill's snapshot again, on the same nodes.
+    """
+    with ExitStack() as files:
+        undisturbed = _ask_for_checksums(job.id, stores, files, hold=True)
+        if not _await_checksums(job.id, stores, undisturbed):
+            return DrilledReplay(reason="the job has made no further step")
+        stop(stores[-1], job.id, timedelta())
+        replay = SameStepRecovery(job.id, cluster, job.nodes)
+        replay.report = report = DrilledReplay()
+        replay.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
+        replay.begin_copy(job.nodes)
+        if report.reason:
+            return report
+        for store in stores[:-1]:
+            stop(store, job.id, timedelta())
+        restore()
+        replayed = _ask_for_checksums(job.id, stores, files, hold=False)
+        replay.hand_over(job)
+        try:
+            replay.await_proof(job, lambda: False)
+        except ReplayBrokenError as error:
+            return DrilledReplay(reason=str(error))
+        for rank, file in undisturbed.items() if report.skipped_steps else ():
+            expected, found = _read(file), _read(replayed.get(rank))
+            if why := first_difference(expected, found):
+                return DrilledReplay(reason=f"on rank {rank}, {why}")
+            report.compared_tensors += len(expected["state"]) + len(expected["kept"])
+        return report
+
+
+def first_difference(expected: dict[str, Any], found: dict[str, Any]) -> str:
+    """Say how a replay's checksums differ from the undisturbed copy's, or return ""."""
+    if not expected or found.get("step") != expected["step"]:
+        return "the replay could not be compared with an undisturbed copy"
+    for part in ("state", "kept"):
+        first, second = expected[part], found[part]
+        if first != second:
+            only_one_has = [entry for entry in (*first, *second) if entry not in first or entry not in second]
+            name = str(only_one_has[0][0])[:200] if only_one_has else "the order of the tensors"
+            return f"{name} differs from an undisturbed copy's after step {expected['step']}"
+    return ""
+
+
+def _ranks(job: str, stores: Sequence[JobStore]) -> list[HookedRank]:
+    ranks = []
+    for store in stores:
+        with suppress(trees.TreeGoneError):
+            ranks += find_ranks(member.pid for member in trees.find(store.find(job).record.root_pid).living)[
+                0
+            ]
+    return ranks
+
+
+def _ask_for_checksums(
+    job: str, stores: Sequence[JobStore], files: ExitStack, *, hold: bool
+) -> dict[int, IO[bytes]]:
+    """Return the file into which each rank will write them. There are none if a hook can't or is off."""
+    ranks, number = _ranks(job, stores), secrets.randbits(48) + 1
+    if any(one.mirrors is None or one.obstacle for one in ranks):
+        return {}
+    asked: dict[int, IO[bytes]] = {}
+    for one in ranks:
+        asked[one.rank] = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        ask_hook(one.pid, "compare", [asked[one.rank]], number=number, hold=hold)
+    return asked
+
+
+def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[bytes]]) -> bool:
+    deadline = time.monotonic() + _STEP_LIMIT.total_seconds()
+    while not all(map(_read, files.values())):
+        raise_if_interrupted()
+        if time.monotonic() > deadline or not all(store.find(job).runs for store in stores):
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
+
+
+def _read(file: IO[bytes] | None) -> dict[str, Any]:
+    """Return what a rank has written; nothing unless that is whole."""
+    if file is not None:
+        size = min(os.fstat(file.fileno()).st_size, _MOST_REPORT_BYTES)
+        with suppress(ValueError, TypeError, KeyError, RecursionError):
+            told = json.loads(os.pread(file.fileno(), size, 0))
+            parts = {part: [(name, checksum) for name, checksum in told[part]] for part in ("state", "kept")}
+            return {"step": int(told["step"]), **parts}
+    return {}

@@ -1,0 +1,257 @@
+"""A drill: a snapshot is restored where it can harm nothing, runs for a while, and is thrown away.
+
+The command re-executes itself in new pid and mount namespaces, so its exit kills everything. Inside:
+
+    files     nothing that is written stays, shared memory is empty (:mod:`isolation`)
+    store     threads that stay outside access it (:mod:`host_store`)
+    network   a new namespace with nothing but the addresses that the job had
+    nodes     several are simulated by a lab in there (:mod:`lab`)
+    restore   the usual one, with a state directory of its own
+    watch     does every rank use CPU time? (:mod:`check_progress`)
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot._system.libc import CLONE_NEWNS, LIBC
+from cw_snapshot.coordinator.admin.drill.host_store import HostNetworkBackend, enter_empty_network
+from cw_snapshot.coordinator.admin.drill.isolation import (
+    MountProtection,
+    NotIsolatedError,
+    isolate_files,
+    set_up_loopback,
+)
+from cw_snapshot.coordinator.admin.drill.lab import (
+    local_copy,
+    replay_on_lab,
+    restore_despite_changed_files,
+    restore_on_lab,
+)
+from cw_snapshot.coordinator.admin.drill.progress_check import DrillReport, check_progress
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
+from cw_snapshot.coordinator.host.signals import deliver_deferred
+from cw_snapshot.coordinator.operations.containers import check_targets
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.recovery.same_step import has_hook
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import cgroups
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import TreeGoneError
+from cw_snapshot.snapshot.kernel.tree import find as find_tree
+from cw_snapshot.snapshot.native import tool
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+_MIB = 1 << 20
+_SHARE = 0.8
+"""The share of the available memory that a drill may use. The original job may still run and grow."""
+_STORE_THREADS = 4
+"""How many threads a drill keeps in the host's network for calls to the store, beyond one for each thread
+that reads pages.
+"""
+_KEPT = timedelta(days=7)
+"""How long the logs of a failed drill are kept."""
+_NON_ROUTABLE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
+"""Prefixes of the socket addresses that a drill need not add to its network namespace: loopback, wildcard and
+unknown ones.
+"""
+
+
+class NoRoomForDrillError(CwError):
+    """A drill of {snapshot} needs {needed} MiB of memory, and {available} MiB are left here; a running job
+    might be killed for lack of memory.
+
+    Fix: drill on another machine that reaches the store, or when the job does not run.
+    """
+
+    code = "no-room-for-drill"
+    exit_code = ExitCode.REFUSED
+
+
+class NoProgressError(CwError):
+    """{snapshot} was restored, but the job does not make progress.
+
+    Fix: see what the job printed in {folder}; a job that needs the network outside can't pass a drill.
+    """
+
+    code = "no-progress"
+    exit_code = ExitCode.ABORTED
+
+
+class NoReplayError(CwError):
+    """A recovery from {snapshot} would be a rollback, and not go on at the same step: {why}
+
+    Fix: remove that cause; docs/guides/same-step.md says which jobs can be replayed.
+    """
+
+    code = "no-replay"
+    exit_code = ExitCode.ABORTED
+
+
+def check_free_memory(commit: Commit) -> None:
+    """Check that this machine has enough free memory for a drill of the snapshot.
+
+    :raises NoRoomForDrillError: the drill would leave running jobs short of memory.
+    """
+    needed = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
+    available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+    if needed > _SHARE * available:
+        raise NoRoomForDrillError(
+            snapshot=commit.snapshot, needed=needed // _MIB, available=available // _MIB
+        )
+
+
+def prefer_for_oom_kill(pids: Iterable[int]) -> None:
+    """Make the kernel's OOM killer choose these processes before any other."""
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+def isolated_command(words: Sequence[str]) -> list[str]:
+    """Return the argv that runs a command as pid 1, so that its exit kills all other processes."""
+    options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
+    return [tool("unshare"), *options, "--", *words]
+
+
+def drill(
+    token: str,
+    opened: Repository,
+    settings: Settings,
+    run_for: timedelta,
+    progress: ProgressSink,
+    *,
+    same_step: bool = False,
+) -> DrillReport:
+    """Restore a snapshot, watch it run, and kill it. Call this only in a process from
+    :func:`isolated_command`.
+
+    :param same_step: after watching it, try a same-step recovery too.
+    :raises NoProgressError: a rank does nothing, or has ended.
+    :raises NoReplayError: a recovery would be a rollback.
+    """
+    backend = HostNetworkBackend(opened.backend, settings.threads + _STORE_THREADS)
+    repository = Repository(backend, opened.config, opened.opened_by)
+    ref = repository.find(token)
+    with _audited(settings, repository, ref):
+        commit = repository.read_commit(ref)
+        require_kind(commit, EntryKind.SNAPSHOT)
+        return _drill(commit, repository, settings, run_for, progress, same_step=same_step)
+
+
+@contextmanager
+def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
+    """Write the drill's lines of the audit trail from a thread that keeps the host's mounts.
+
+    Whatever the other threads write goes to a temporary overlay and is lost.
+    """
+    line = audit.on_repository(settings, "drill", repository, ref)
+    with ThreadPoolExecutor(1) as outside, ExitStack() as end:
+        if outside.submit(LIBC.unshare, CLONE_NEWNS).result():
+            raise NotIsolatedError(why="no mount namespace can be made")
+        outside.submit(line.__enter__).result()
+        end.push(lambda *failure: outside.submit(line.__exit__, *failure).result())
+        yield
+
+
+def _drill(
+    commit: Commit,
+    repository: Repository,
+    settings: Settings,
+    run_for: timedelta,
+    progress: ProgressSink,
+    *,
+    same_step: bool = False,
+) -> DrillReport:
+    ref = commit.ref
+    if same_step and not has_hook(commit):
+        raise NoReplayError(snapshot=ref.snapshot, why="the job was not started with --same-step")
+    check_targets(commit)
+    check_free_memory(commit)
+    prefer_for_oom_kill([os.getpid()])
+    _delete_old_drills(settings.state_dir / "drills")
+    folder = make_private_dir(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
+    report = DrillReport(ref.job, ref.snapshot)
+    begun = time.monotonic()
+    url = settings.repository or ""
+    if is_of_cluster(commit) and "://" in url:
+        url = str(folder / "repository")
+        repository = local_copy(repository, commit, Path(url), settings)
+    covers = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
+    report.read_only = [place for place, cover in covers.items() if cover is MountProtection.READ_ONLY]
+    enter_empty_network()
+    inside = replace(settings, state_dir=folder, repository=url, cluster=None)  # and so no cluster store
+    if is_of_cluster(commit):
+        set_up_loopback([])
+        stores, report.changed_files = restore_on_lab(commit, repository, inside)
+    else:
+        stores = [JobStore(folder)]
+        report.changed_files = _restore_here(commit, repository, inside, progress)
+    deliver_deferred()
+    report.restore_seconds = round(time.monotonic() - begun, 3)
+    for store in stores:  # they have the score that the job had
+        with suppress(TreeGoneError, ProcessGoneError):
+            prefer_for_oom_kill(
+                member.pid for member in find_tree(store.find(ref.job).record.root_pid).living
+            )
+    check_progress(report, stores, run_for)
+    if report.problems:
+        for number, store in enumerate(stores):
+            with suppress(OSError):  # what was written elsewhere is gone with us
+                shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
+        raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
+    if same_step:
+        report.same_step = asdict(replay_on_lab(commit, repository, inside, stores))
+    for store in stores:
+        with suppress(OSError):
+            os.kill(store.find(ref.job).record.init, signal.SIGKILL)
+    shutil.rmtree(folder, ignore_errors=True)
+    if report.same_step and not report.same_step["skipped_steps"]:
+        raise NoReplayError(snapshot=ref.snapshot, why=report.same_step["reason"])
+    return report
+
+
+def _restore_here(
+    commit: Commit, repository: Repository, settings: Settings, progress: ProgressSink
+) -> list[str]:
+    set_up_loopback(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
+    settings = replace(settings, page_worker_size=0)  # only our own threads can reach the store
+    return restore_despite_changed_files(
+        commit, LocalExecutor(JobRecords(settings.state_dir), settings), repository, progress
+    )
+
+
+def _delete_old_drills(drills: Path) -> None:
+    """Delete the folders that failed drills left more than a week ago."""
+    with suppress(OSError):
+        for folder in drills.iterdir():
+            if time.time() - folder.stat().st_mtime > _KEPT.total_seconds():
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Return the local IP addresses of a job's TCP and UDP sockets, except loopback and wildcard ones. A
+    drill adds them to its network namespace.
+    """
+    found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
+    return {address for address in found if address and not address.startswith(_NON_ROUTABLE)}

@@ -1,0 +1,99 @@
+"""The steps that restore a job onto another GPU of this machine, as after a requeue.
+
+A restore keeps each GPU that the job may still open. So the job is started and taken in a cgroup that allows
+one GPU, and restored in a cgroup that allows another.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check import device_groups
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import StepRunner, printed
+from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.snapshot.gpu import access as gpu_access
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import DriverFeature
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.kernel import cgroups
+
+
+def equal_pair(gpus: Sequence[GpuDevice], visible: str | None) -> tuple[GpuDevice, GpuDevice] | None:
+    """Return the first two healthy GPUs of one model.
+
+    :param visible: CUDA_VISIBLE_DEVICES, with which the user keeps the check off the other GPUs.
+    """
+    if visible is not None:
+        names = [name.strip() for name in visible.split(",")]
+        uuids = tuple(name for name in names if name.startswith("GPU-"))
+        gpus = [gpu for index, gpu in enumerate(gpus) if str(index) in names or gpu.uuid.startswith(uuids)]
+    pairs = itertools.combinations([gpu for gpu in gpus if not gpu.failure], 2)
+    return next(((a, b) for a, b in pairs if (a.name, a.total) == (b.name, b.total)), None)
+
+
+def run(runner: StepRunner) -> None:
+    why, fix = CudaBackend.missing_support(DriverFeature.OTHER_GPUS)
+    pair = equal_pair(runner.gpus, os.environ.get("CUDA_VISIBLE_DEVICES"))
+    parent = device_groups.own_group()
+    lacks = ""
+    if not pair:
+        lacks = "needs two GPUs of one model"
+    elif why:
+        lacks = f"{why}: {fix}"
+    elif not parent:
+        lacks = "needs to make cgroups: run the check outside a container"
+
+    def move(options: Sequence[str], facts: Facts) -> None:
+        assert pair and parent
+        # In a cgroup the only GPU has the number 0.
+        command = ["env", "-u", "CUDA_VISIBLE_DEVICES", *map(str, runner.job(*options))]
+        _move(runner, Training("other-gpu", command), pair, parent, facts)
+
+    runner.do("another GPU: take, kill and restore there", partial(move, ()), lacks)
+    # NCCL looks its GPU up by the PCI address, and users report that CUDA still gives the old one.
+    with_nccl = partial(move, ("--nccl", runner.nccl))
+    runner.do("another GPU: the same with NCCL", with_nccl, lacks or runner.no_nccl)
+
+
+def _minors(gpus: Sequence[GpuDevice]) -> Mapping[str, int]:
+    """Return the N of each GPU's /dev/nvidiaN. Where the driver does not say it, the index is a guess."""
+    descriptions = gpu_inventory.descriptions(gpu_inventory.DRIVER)
+    return gpu_access.minors(gpus, descriptions) or {gpu.uuid: index for index, gpu in enumerate(gpus)}
+
+
+def _move(
+    runner: StepRunner, training: Training, pair: Sequence[GpuDevice], parent: Path, facts: Facts
+) -> None:
+    jobs = runner.jobs
+    minors = _minors(runner.gpus)
+    jobs.stop()
+    with ExitStack() as made:
+        groups = []
+        for gpu in pair:
+            others = [minor for uuid, minor in minors.items() if uuid != gpu.uuid]
+            groups.append(made.enter_context(device_groups.without_gpus(parent, others)))
+            _require_only(gpu, groups[-1])
+        made.callback(jobs.stop)
+        with jobs.behind(device_groups.command_in(groups[0])):
+            jobs.take(training, facts)
+        with jobs.behind(device_groups.command_in(groups[1])):
+            jobs.restore(training, facts)
+        if groups[1] not in cgroups.folders([member.pid for member in jobs.tree().living], "devices"):
+            raise StepFailedError("the restored job has left its cgroup, so it may be on the old GPU")
+    facts["result"] = f"from {pair[0].uuid} to {pair[1].uuid}"
+
+
+def _require_only(gpu: GpuDevice, group: Path) -> None:
+    """Or a restore onto the same GPU would pass for one onto another."""
+    query = ("nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader")
+    shown = [line.split(",")[0] for line in printed(*device_groups.command_in(group), *query).splitlines()]
+    if shown != [gpu.uuid]:
+        raise StepFailedError(f"in a cgroup that allows only {gpu.uuid}, nvidia-smi shows {shown}")

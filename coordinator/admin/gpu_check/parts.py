@@ -1,0 +1,151 @@
+"""Parts of a take on their own, without criu: a failure then points at NCCL or at the driver."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, cast
+
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep, RankStatus
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.snapshot.gpu import arenas
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, describe_statuses
+from cw_snapshot.snapshot.kernel import process_info, procfs
+from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+
+_UP = timedelta(seconds=60)
+_FREEZE = "freeze 600000"
+"""A lease, in milliseconds, that needs no renewal."""
+DRIVERS_OWN = 16 << 20
+"""Bytes that may be in use more or less on an idle GPU, when the driver has started anew."""
+_FREED_SECONDS = 10
+"""How long nvidia-smi may show memory that is free already. A user of driver 595 has measured one second."""
+_SMI_POLL_SECONDS = 0.2
+
+
+@contextmanager
+def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
+    """After a failure they stay down: the check discards that job."""
+    ranks, begun = NcclRanks(member.pid for member in tree.living), time.monotonic()
+    if not ranks.pids:
+        raise StepFailedError("no process made its communicator through libcwnccl.so")
+    _cut(ranks)
+    statuses = ranks.send("down")
+    while any(status["state"] == "going-down" for status in statuses):
+        time.sleep(POLL_SECONDS)
+        statuses = ranks.send("status")
+    if any(status["state"] != "down" or status["why"] for status in statuses):
+        raise StepFailedError("; ".join(describe_statuses(statuses)))
+    facts["down_seconds"] = round(time.monotonic() - begun, 3)
+    time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+    facts["left_while_down"] = list(map(str, nccl_findings.after_teardown(tree)))
+    yield
+    begun = time.monotonic()
+    if failed := ranks.resume(deadlines.nccl_resumed(_UP)):
+        raise StepFailedError("; ".join(describe_statuses(failed)))
+    facts["up_seconds"] = round(time.monotonic() - begun, 3)
+
+
+def _cut(ranks: NcclRanks) -> None:
+    cut = QuiesceSearch(_UP, _UP)
+    ranks.send(_FREEZE)
+    while True:
+        statuses = cast(list[RankStatus], ranks.send("status"))
+        told = cut({"": {"statuses": statuses}}, time.monotonic())[""]
+        if told["step"] == QuiesceStep.ARM:
+            ranks.send(f"arm {_UP.seconds * 1000}", told["values"])
+            return
+        if told["step"] == QuiesceStep.TARGET or told["step"] == QuiesceStep.PREPARE:
+            ranks.send(told["step"], told["values"])
+        else:
+            raise StepFailedError("the ranks reached no cut")
+        time.sleep(POLL_SECONDS)
+
+
+def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
+    running = gpu_inventory.contexts()
+    gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), running, pids)
+    if not (sizes := arenas.expected_sizes(gpus, running, pids)):
+        raise StepFailedError("nvidia-smi does not say which process uses which GPU")
+    return [arenas.create(pid, uuid, size) for (pid, uuid), size in sizes.items()]
+
+
+def fuller_than(idle: Mapping[str, int]) -> list[str]:
+    """Return the UUIDs of the GPUs that have more bytes in use than `idle` says."""
+    return [gpu.uuid for gpu in gpu_inventory.read() if gpu.used > idle.get(gpu.uuid, 0) + DRIVERS_OWN]
+
+
+def _await_freed(idle: Mapping[str, int]) -> float:
+    """Wait until the GPUs look idle again, or a driver has had time to show that. Return the seconds."""
+    begun = time.monotonic()
+    while fuller_than(idle) and time.monotonic() - begun < _FREED_SECONDS:
+        time.sleep(_SMI_POLL_SECONDS)
+    return round(time.monotonic() - begun, 2)
+
+
+def hold(
+    tree: Tree, log: Path, idle: Mapping[str, int], facts: Facts, *, custom_storage: bool = False
+) -> None:
+    """Lock, checkpoint, restore and unlock.
+
+    :param idle: the bytes in use on each GPU without the job.
+    """
+    pids = CudaBackend.find(process_info.gather(tree))
+    facts["before"] = seen_of(pids)
+    own = _arenas_for(pids) if custom_storage else []
+    gpu, limit = CudaBackend(pids, log, arenas=own), gpu_copy_limit(facts["before"]["gpu_bytes"])
+    steps = {"prepared": gpu.prepare, "pinned": gpu.pin, "locked": gpu.lock, "held": gpu.checkpoint}
+    try:
+        for name, step in steps.items():
+            step(limit)
+            if name == "held":
+                facts["freed_after_seconds"] = _await_freed(idle)
+            facts[name] = {"state": list(gpu.state().values()), **seen_of(pids)}
+        if own:
+            facts["arenas"] = [{"gpu_bytes": a.size, "file_bytes": os.fstat(a.fd).st_size} for a in own]
+            facts["huge_shared_bytes"] = procfs.meminfo().get("ShmemHugePages")
+        gpu.unlock(limit)
+    finally:
+        gpu.end(done=False)
+        arenas.close(own)
+    facts["back"] = {"state": list(gpu.state().values()), **seen_of(pids)}
+    facts["seconds"] = {call: round(value, 3) for call, value in gpu.seconds.items()}
+    copied = facts["locked"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
+    for name, call in (("to_host_gb_s", "checkpoint"), ("to_gpu_gb_s", "restore")):
+        facts[name] = round(copied / 1e9 / max(gpu.seconds[call], 1e-6), 2)
+    if facts["held"]["devices"]:
+        raise StepFailedError(f"held processes still have devices: {facts['held']['devices']}")
+    if copied <= 0:
+        raise StepFailedError("no GPU memory became free while the processes were held")
+    facts["result"] = f"{facts['to_host_gb_s']:g} GB/s to the host, {facts['to_gpu_gb_s']:g} GB/s back"
+
+
+def seen_of(pids: Sequence[int]) -> dict[str, Any]:
+    """Memory and devices of processes, in bytes; and how much of it a fork would not copy, or would wipe."""
+    devices: dict[str, int] = {}
+    unforked: dict[str, int] = {}
+    resident: dict[str, int] = {}
+    for pid in pids:
+        status = procfs.status(pid)
+        for name in ("RssAnon", "RssFile", "RssShmem"):
+            resident[name] = resident.get(name, 0) + procfs.status_bytes(status, name)
+        names = [d.target for d in procfs.descriptors(pid)] + [m.name for m in procfs.mappings(pid)]
+        for name in names:
+            if name.startswith("/dev/nvidia"):
+                devices[name] = devices.get(name, 0) + 1
+        for (start, end), flags in procfs.vm_flags(pid).items():
+            for flag in {"dc", "wf"} & set(flags.split()):
+                unforked[flag] = unforked.get(flag, 0) + end - start
+    used = sum(gpu.used for gpu in gpu_inventory.read())
+    return {"gpu_bytes": used, "resident": resident, "devices": devices, "not_forked": unforked}

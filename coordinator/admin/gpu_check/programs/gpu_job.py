@@ -1,0 +1,267 @@
+"""A job that needs only the driver, and NCCL if asked. It checks its own results.
+
+    gpu_job.py --mib N [--nccl LIBRARY] [--spread]    prints `RANK STEP right` after each step, or fails
+    gpu_job.py --mib N --workers N                    the same with forked workers that read pinned memory
+    gpu_job.py --mib N --graph                        the same with a graph; --help has more such options
+    gpu_job.py --mib N --nccl LIBRARY --spread --rate sums of N MiB; rank 0 also prints how fast they are
+    gpu_job.py --mib N --nccl LIBRARY --lose-peer     first rank 1 leaves a sum, and rank 0 awaits the error
+    gpu_job.py --mib N --copies                       prints the GB/s of plain copies, as JSON
+
+Signatures and constants are those of cuda.h and nccl.h.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import itertools
+import json
+import os
+import random
+import socket
+import time
+import zlib
+from array import array
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from ctypes import byref, c_int, c_size_t, c_void_p
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART, RANK, WORLD, Gpu, call, expect
+from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_graph import CountingGraph
+from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import ExpandableSegment, SharedSegment
+from cw_snapshot.coordinator.admin.gpu_check.programs.nvml_users import OwnMonitors, SmiLoop
+
+ALLOCATIONS_MIB = (2, 20, 2, 20, 64, 256, 1024)
+"""torch's allocator takes 2 MiB for small tensors and 20 MiB for medium ones. Large ones get their own."""
+SWEEP = 16
+"""All memory is compared once in so many steps."""
+NAP_SECONDS = 0.02
+NUMBERS = 1 << 14
+TIMED_SUMS = 4
+NCCL_INT64, NCCL_SUM = 4, 0
+NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6
+
+
+class UniqueId(ctypes.Structure):
+    _fields_ = (("internal", ctypes.c_ubyte * 128),)
+
+
+def copies(gpu: Gpu, size: int) -> dict[str, float]:
+    """Pinned memory shows what the bus can do, pageable memory what a plain program gets."""
+
+    def rate(function: str, target: object, source: object) -> float:
+        begun = time.perf_counter()
+        call(gpu.driver, function, target, source, c_size_t(size))
+        call(gpu.driver, "cuCtxSynchronize")
+        return round(size / (time.perf_counter() - begun) / 1e9, 2)
+
+    there, found = gpu.allocate(size), {}
+    hosts = {"pinned": gpu.allocate(size, "cuMemAllocHost_v2"), "pageable": ctypes.create_string_buffer(size)}
+    for kind, here in hosts.items():
+        found[f"{kind}_to_host_gb_s"] = max(rate("cuMemcpyDtoH_v2", here, there) for _ in range(3))
+        found[f"{kind}_to_gpu_gb_s"] = max(rate("cuMemcpyHtoD_v2", there, here) for _ in range(3))
+    return found
+
+
+class SumCommunicator:
+    def __init__(self, gpu: Gpu, library: str, count: int = NUMBERS) -> None:
+        ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
+        self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
+        self._gpu, self._count, self._numbers, self._handle = gpu, count, gpu.allocate(8 * count), c_void_p()
+        call(self._nccl, "ncclCommInitRank", byref(self._handle), WORLD, self._shared_id(), RANK)
+
+    def _shared_id(self) -> UniqueId:
+        master, unique = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), UniqueId()
+        while RANK:
+            with suppress(ConnectionRefusedError), socket.create_connection(master) as peer:
+                return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique), socket.MSG_WAITALL))
+            time.sleep(0.1)
+        call(self._nccl, "ncclGetUniqueId", byref(unique))
+        family = socket.AF_INET6 if ":" in master[0] else socket.AF_INET
+        with socket.create_server(master, family=family) as server:
+            for _ in range(WORLD - 1):
+                with server.accept()[0] as peer:
+                    peer.sendall(bytes(unique))
+        return unique
+
+    def add_up(self, step: int) -> None:
+        """The sum is wrong if a rank is at another step."""
+        self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])) * self._count)
+        self._sum(self._count)
+        total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
+        expect(self._gpu.holds(self._numbers, total), f"wrong sum at step {step}")
+
+    def _sum(self, count: int) -> None:
+        at = self._numbers
+        call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, None)
+
+    def lose_peer(self) -> None:
+        """Rank 1 closes its connections by an abort: if it died, the launcher would end rank 0 too."""
+        self.add_up(1)
+        if RANK:
+            time.sleep(0.5)  # rank 0 may still be receiving the first sum
+        else:
+            begun, at, one = time.monotonic(), self._numbers, c_size_t(1)
+            error = c_int(self._nccl.ncclAllReduce(at, at, one, NCCL_INT64, NCCL_SUM, self._handle, None))
+            while not error.value:
+                time.sleep(NAP_SECONDS)
+                call(self._nccl, "ncclCommGetAsyncError", self._handle, byref(error))
+            seconds = time.monotonic() - begun
+            told = f"error {error.value} came after {seconds:.1f} s"
+            expect(error.value in (NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR), told)
+            expect(seconds >= int(os.environ["CWSNAP_SAME_STEP_WAIT_S"]), f"{told}, which is too early")
+            print(told, flush=True)
+        call(self._nccl, "ncclCommAbort", self._handle)
+
+    def seconds(self, count: int) -> float:
+        """Of one sum of so many numbers. A short one before lets the ranks begin together."""
+        self._sum(1)
+        call(self._gpu.driver, "cuCtxSynchronize")
+        begun = time.perf_counter()
+        for _ in range(TIMED_SUMS):
+            self._sum(count)
+        call(self._gpu.driver, "cuCtxSynchronize")
+        return (time.perf_counter() - begun) / TIMED_SUMS
+
+
+def rates(gpu: Gpu, size: int, library: str) -> None:
+    """The bus bandwidth, as nccl-tests defines it for an all-reduce, and the time of the smallest sum."""
+    peers = SumCommunicator(gpu, library, size // 8)
+    for step in itertools.count(1):
+        peers.add_up(step)
+        bus, small = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8), peers.seconds(1)
+        rate = "" if RANK else f"rate: {bus / 1e9:.4g} GB/s, {small * 1e6:.1f} us\n"
+        os.write(1, f"{rate}{RANK} {step} right\n".encode())
+
+
+class Workers:
+    """Children that are forked after CUDA has started, as a data loader's, and read pinned memory."""
+
+    def __init__(self, gpu: Gpu, count: int) -> None:
+        self._pinned = gpu.allocate(PART, "cuMemAllocHost_v2")
+        self._children = [self._fork() for _ in range(count)]
+
+    def _fork(self) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        begun = time.perf_counter()
+        if not os.fork():
+            ours.close()
+            print(f"a worker started in {time.perf_counter() - begun:.3f} s", flush=True)
+            while theirs.recv(1):
+                theirs.sendall(zlib.crc32(ctypes.string_at(self._pinned, PART)).to_bytes(4))
+            os._exit(0)
+        theirs.close()
+        return ours
+
+    def read(self, step: int) -> None:
+        """They see what was written after the fork only if the memory is still shared."""
+        data = step.to_bytes(8) * (PART // 8)
+        ctypes.memmove(self._pinned, data, PART)
+        for child in self._children:
+            child.sendall(b"?")
+            right = child.recv(4, socket.MSG_WAITALL) == zlib.crc32(data).to_bytes(4)
+            expect(right, f"a worker has died, or read wrong pinned memory, at step {step}")
+
+
+def allocation_sizes(total: int) -> list[int]:
+    """Divide so many bytes, rounded down to whole parts, into allocations like a training's."""
+    left = total // PART * PART
+    sizes: list[int] = []
+    while left:
+        sizes.append(min(left, ALLOCATIONS_MIB[len(sizes) % len(ALLOCATIONS_MIB)] << 20))
+        left -= sizes[-1]
+    return sizes
+
+
+class CheckedMemory:
+    """GPU memory in which no two parts are alike, so that neither the driver nor a repository saves work."""
+
+    def __init__(self, gpu: Gpu, total: int) -> None:
+        self._gpu = gpu
+        self._checksums: list[tuple[c_void_p, int]] = []
+        noise = os.urandom(PART)
+        table = bytearray(range(256))
+        for size in allocation_sizes(total):
+            start = gpu.allocate(size)
+            for offset in range(0, size, PART):
+                # Another mapping of the noise's bytes is several times as fast as new noise.
+                random.shuffle(table)
+                data = noise.translate(table)
+                address = c_void_p((start.value or 0) + offset)
+                gpu.write(address, data)
+                self._checksums.append((address, zlib.crc32(data)))
+
+    def compare(self, step: int) -> None:
+        for address, checksum in self._checksums[step % SWEEP :: SWEEP]:
+            expect(zlib.crc32(self._gpu.read(address, PART)) == checksum, f"wrong GPU memory at step {step}")
+
+
+def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
+    """:param works: each is called with the number of each step, and checks its own results."""
+    memory = CheckedMemory(gpu, size)
+    counter = gpu.allocate(8)
+    for step in itertools.count(1):
+        gpu.write(counter, step.to_bytes(8))
+        time.sleep(NAP_SECONDS)
+        memory.compare(step)
+        for work in works:
+            work(step)
+        expect(gpu.holds(counter, step.to_bytes(8)), f"wrong GPU memory at step {step}")
+        os.write(1, f"{RANK} {step} right\n".encode())
+
+
+def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], None]]:
+    works: list[Callable[[int], None]] = []
+    if options.nccl:
+        works.append(SumCommunicator(gpu, options.nccl).add_up)
+    if options.workers:  # after NCCL, so that they inherit its files too
+        works.append(Workers(gpu, options.workers).read)
+    if options.graph:
+        works.append(CountingGraph(gpu).step)
+    if options.expandable:
+        works.append(ExpandableSegment(gpu).step)
+    if options.share_until:
+        works.append(SharedSegment(gpu, options.share_until).step)
+    if options.monitor:
+        works.append(OwnMonitors().step)
+    if options.smi:
+        works.append(SmiLoop().step)
+    return works
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--mib", type=int, required=True)
+    parser.add_argument("--nccl")
+    parser.add_argument("--spread", action="store_true", help="each rank has its own GPU")
+    parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--graph", action="store_true", help="launch a CUDA graph at each step")
+    parser.add_argument("--expandable", action="store_true", help="map and unmap memory at each step")
+    parser.add_argument("--share-until", type=Path, help="share memory with a child until this file exists")
+    parser.add_argument("--monitor", action="store_true", help="have a child and a thread that poll NVML")
+    parser.add_argument("--smi", action="store_true", help="have `nvidia-smi -l` as a child")
+    parser.add_argument("--copies", action="store_true")
+    parser.add_argument("--rate", action="store_true")
+    parser.add_argument("--lose-peer", action="store_true")
+    options = parser.parse_args()
+    if not options.spread:
+        # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
+        os.environ.update(NCCL_HOSTID=f"rank-{RANK}", NCCL_MAX_CTAS="2")
+        os.environ.update(NCCL_NET="Socket", NCCL_SOCKET_IFNAME="lo")
+    if options.rate:  # nodes must reach each other through their NICs, even if NVLink joins them
+        os.environ.update(NCCL_HOSTID=f"node-{os.environ['NODE_RANK']}", NCCL_MNNVL_ENABLE="0")
+    gpu = Gpu(int(os.environ["LOCAL_RANK"]) if options.spread else 0)
+    if options.copies:
+        print(json.dumps(copies(gpu, options.mib << 20)))
+    elif options.rate:
+        rates(gpu, options.mib << 20, options.nccl)
+    elif options.lose_peer:
+        SumCommunicator(gpu, options.nccl).lose_peer()
+        train(gpu, options.mib << 20, [])
+    else:
+        train(gpu, options.mib << 20, chosen_works(gpu, options))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,191 @@
+"""The steps that try what real trainings add to a plain job (docs/guides/gpu-check.md)."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check import other_gpu
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import OUR_PYTHON, PROGRAMS, StepRunner, printed
+from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.snapshot.gpu.backend import GpuLostError, GpuStepFailedError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import gather
+
+_COMPAT_FOLDERS = ("/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real", "/usr/local/cuda/compat/lib")
+"""Where the package cuda-compat and NVIDIA's images have a libcuda for drivers that are older than they."""
+_LIBCUDA = "libcuda.so.1"
+_LOADS = """import ctypes, os, sys
+ctypes.CDLL(sys.argv[1])
+print(any(line.endswith(f" {sys.argv[2]}\\n") for line in open("/proc/self/maps")))"""
+_INITIALIZES = "import ctypes; print(ctypes.CDLL('libcuda.so.1').cuInit(0))"
+_HAS_WANDB = "import sys, importlib.util as u; print(sys.executable if u.find_spec('wandb') else '')"
+_MONITOR_SECONDS = 60
+"""Until a monitor has the GPU open. wandb's polls every 15 s."""
+_POLL_SECONDS = 0.2
+_SHARED_CODE = "gpu-shared-memory"
+
+
+class StackSteps:
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self._jobs = runner.jobs
+        self._do = runner.do
+
+    def groups(self) -> dict[str, Callable[[], None]]:
+        return {
+            "torchrun": self._torchrun,
+            "torch-nccl": self._torch_with_nccl,
+            "monitor": self._monitor,
+            "expandable": self._expandable_segments,
+            "graph": self._graph,
+            "other-gpu": partial(other_gpu.run, self._runner),
+            "libcuda": self._own_libcuda,
+            "shared": self._shared_memory,
+        }
+
+    def _hold_and_snapshot(self, title: str, training: Training, lacks: str = "") -> None:
+        """The job by itself comes first: if that fails, the driver's checkpoints are not at fault."""
+        self._do(f"{title}: undisturbed", partial(self._jobs.run, training), lacks)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
+        self._runner.snapshot(f"{title}: ", training, lacks)
+
+    def _torchrun(self) -> None:
+        """What torchrun calls depends on its version, so a launcher of ours comes first."""
+        job = self._runner.job()
+        launcher = (*OUR_PYTHON, PROGRAMS / "nvml_users.py", "launch")
+        self._hold_and_snapshot("launcher without a context", Training("launcher", [*launcher, *job]))
+        torchrun = (self._runner.torch_python, "-m", "torch.distributed.run", "--standalone", "--no-python")
+        training = Training("torchrun", [*torchrun, *job], starts_ranks=True)
+        self._do("torchrun: undisturbed", partial(self._jobs.run, training), self._runner.no_torch)
+        self._runner.snapshot("torchrun: ", training, self._runner.no_torch)
+
+    def _torch_with_nccl(self) -> None:
+        gpus = self._runner.gpu_count
+        command = [self._runner.torch_python, "-B", str(PROGRAMS / "torch_job.py"), "ddp"]
+        training = Training("ddp", [*command, "spread"], gpus) if gpus > 1 else Training("ddp", command, 2)
+        self._runner.with_nccl("torch with NCCL", training, self._runner.no_torch)
+
+    def _monitor(self) -> None:
+        self._monitored(
+            "a child and a thread that poll NVML", Training("nvml", self._runner.job("--monitor"))
+        )
+        self._monitored("nvidia-smi as a child", Training("smi", self._runner.job("--smi")))
+        # Without wandb nothing is skipped: the child above does what its monitor does.
+        if python := printed(self._runner.options.python, "-c", _HAS_WANDB):
+            folder = self._jobs.scratch("wandb")
+            places = ("TMPDIR", "WANDB_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR")
+            # The check uses no network, so wandb must not report its errors to its makers.
+            settings = ["WANDB_ERROR_REPORTING=false", *(f"{name}={folder}" for name in places)]
+            program = (python, "-B", str(PROGRAMS / "with_wandb.py"))
+            command = ["env", *settings, *program, *map(str, self._runner.job())]
+            # wandb writes on after the take, and does not open its file for appending.
+            training = Training("wandb", command, restore_options=("--files", "rewind"))
+            self._monitored("wandb's monitor", training)
+
+    def _monitored(self, title: str, training: Training) -> None:
+        self._do(f"{title}: undisturbed", partial(self._with_monitor, self._jobs.run, training))
+        self._do(f"{title}: take", partial(self._with_monitor, self._jobs.take, training))
+        self._do(f"{title}: kill and restore", partial(self._with_monitor, self._jobs.restore, training))
+
+    def _with_monitor(
+        self, work: Callable[[Training, Facts], None], training: Training, facts: Facts
+    ) -> None:
+        """A take proves nothing unless the monitor has the GPU open before it, and again after it."""
+        work(training, facts)
+        deadline = time.monotonic() + _MONITOR_SECONDS
+        while True:
+            facts["gpu_users"] = [one.who for one in gather(self._jobs.tree()) if CudaBackend.find([one])]
+            if len(facts["gpu_users"]) > training.ranks:
+                return
+            if time.monotonic() > deadline:
+                raise StepFailedError(f"no monitor has opened the GPU within {_MONITOR_SECONDS} s")
+            time.sleep(_POLL_SECONDS)
+
+    def _expandable_segments(self) -> None:
+        if python := self._runner.torch_python:
+            # torch 2.9 has renamed the variable.
+            names = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
+            settings = [f"{name}=expandable_segments:True" for name in names]
+            command = ["env", *settings, python, "-B", str(PROGRAMS / "torch_job.py"), "expandable"]
+            self._hold_and_snapshot("torch's expandable segments", Training("expandable", command))
+        else:
+            self._hold_and_snapshot("mapped memory", Training("mapped", self._runner.job("--expandable")))
+
+    def _graph(self) -> None:
+        self._hold_and_snapshot("CUDA graph", Training("graph", self._runner.job("--graph")))
+
+    def _own_libcuda(self) -> None:
+        """cw-gpu loads the host's libcuda, whichever the job has loaded."""
+        given = self._runner.options.libcuda
+        folders = [given] if given else list(map(Path, _COMPAT_FOLDERS))
+        folder = next((one for one in folders if (one / _LIBCUDA).exists()), folders[0])
+        library = (folder / _LIBCUDA).resolve()
+        search = ":".join(filter(None, (str(folder), os.environ.get("LD_LIBRARY_PATH"))))
+        environment = ("env", f"LD_LIBRARY_PATH={search}")
+        ours = os.environ.get("CW_SNAPSHOT_LIBCUDA") or _LIBCUDA
+        lacks = ""
+        if not library.exists():
+            lacks = f"{folder} has no {_LIBCUDA}: pass a copy of your image's folder with --libcuda"
+        elif printed(*OUR_PYTHON, "-c", _LOADS, ours, library) == "True":
+            lacks = f"the check has loaded {library} itself: run it on the host, and pass --libcuda"
+        elif (result := printed(*environment, *OUR_PYTHON, "-c", _INITIALIZES)).splitlines()[-1:] != ["0"]:
+            lacks = f"no job can use {library} with this driver: cuInit returned {result or 'nothing'}"
+        training = Training("libcuda", [*environment, *self._runner.job()])
+        title = "a job's own libcuda"
+        self._do(f"{title}: undisturbed", partial(self._loads, training, library), lacks)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
+        self._runner.snapshot(f"{title}: ", training, lacks)
+
+    def _loads(self, training: Training, library: Path, facts: Facts) -> None:
+        self._jobs.run(training, facts)
+        mapped = {one.name for member in self._jobs.tree().living for one in procfs.mappings(member.pid)}
+        if str(library) not in mapped:
+            raise StepFailedError(f"the job has not loaded {library}")
+        facts["result"] = str(library)
+
+    def _shared_memory(self) -> None:
+        folder = self._jobs.scratch("shared")
+        training = Training("shared", self._runner.job("--share-until", folder / "release"))
+        self._do("shared memory: a take is refused", partial(self._refused, training))
+        self._do(
+            "shared memory: take after its release", partial(self._released, training, folder / "release")
+        )
+        self._do("shared memory: kill and restore", partial(self._jobs.restore, training))
+        live = Training("import", self._runner.job("--share-until", folder / "never"), run_options=())
+        self._do("shared memory: the driver alone with a live import", partial(self._live_import, live))
+
+    def _refused(self, training: Training, facts: Facts) -> None:
+        self._jobs.make_repository()
+        self._jobs.use(training)
+        facts["refusals"] = sorted(self._jobs.refusals())
+        if _SHARED_CODE not in facts["refusals"]:  # no take follows: it would lose the job
+            raise StepFailedError("`take --plan` has not seen the import, so a take would lose such a job")
+        self._jobs.take_refused()
+
+    def _released(self, training: Training, release: Path, facts: Facts) -> None:
+        self._jobs.use(training)
+        release.touch()
+        while release.exists():
+            self._jobs.goes_on(1)
+        self._jobs.goes_on(1)
+        self._jobs.take(training, facts)
+
+    def _live_import(self, training: Training, facts: Facts) -> None:
+        """Takes refuse such a job, so an error of the driver is an answer. Only wrong memory is a failure."""
+        self._jobs.use(training)
+        try:
+            self._runner.hold(facts)
+        except (GpuStepFailedError, GpuLostError) as error:
+            facts["driver"] = error.evidence
+            outcome = "loses" if isinstance(error, GpuLostError) else "does not checkpoint"
+            facts["result"] = f"the driver {outcome} such a job, so takes are right to refuse it"
+        else:
+            self._jobs.goes_on()
+            facts["result"] = "the driver brings such a job back, although users report that it can't"

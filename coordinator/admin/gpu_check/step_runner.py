@@ -1,0 +1,144 @@
+"""What all groups of steps share: the options, the size of the jobs, and the sequences of steps for a job."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check import parts
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.trainings import Training, Trainings
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import Verdicts
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+
+PROGRAMS = Path(__file__).resolve().parent / "programs"
+OUR_PYTHON = (sys.executable, "-I", "-B")
+JOB = (*OUR_PYTHON, PROGRAMS / "gpu_job.py")
+SEES_A_GPU = "import sys, torch; print(sys.executable if torch.cuda.is_available() else '')"
+_WHEELS_NCCL = """import os, sys
+files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
+print(next(filter(os.path.exists, files), ""))"""
+_SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
+_QUERY_SECONDS = 120
+"""The limit of a program that is asked a question. A first import of torch may take a minute."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuCheckOptions:
+    """The options of `cw-snapshot gpu-check`, whose help describes them. Jobs get the paths, so those are
+    absolute.
+    """
+
+    archive: Path
+    only: Sequence[str]
+    python: str
+    nccl: Path | None
+    work: Path | None
+    nodes: Sequence[str]
+    cluster: Path | None
+    limit: float
+    """Seconds for each step."""
+    libcuda: Path | None = None
+    copy: Path | None = None
+    """Where check.json goes besides the archive."""
+
+
+def printed(*command: str | Path) -> str:
+    """Return what a program prints; nothing if it is missing or hangs."""
+    with suppress(OSError, subprocess.TimeoutExpired):
+        # Python imports from the current folder, and root's may be anybody's.
+        environment = {**os.environ, "PYTHONSAFEPATH": "1"}
+        done = subprocess.run(
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            timeout=_QUERY_SECONDS,
+        )
+        return done.stdout.strip()
+    return ""
+
+
+class StepRunner:
+    """Runs steps on the check's jobs. Each step of a sequence adds one thing that can fail.
+
+    A parameter `lacks` says what the machine lacks for a step, which is then skipped; it is empty if nothing.
+    """
+
+    def __init__(self, options: GpuCheckOptions, jobs: Trainings, verdicts: Verdicts) -> None:
+        self.options = options
+        self.jobs = jobs
+        self._verdicts = verdicts
+        self.gpus: Sequence[GpuDevice] = ()
+        """As they were before anything was done."""
+        self.mib = 64
+        """GPU memory of the largest job; a rank of any other has an eighth."""
+        self.nccl = str(
+            options.nccl
+            or printed(options.python, "-c", _WHEELS_NCCL)
+            or printed(sys.executable, "-c", _SYSTEMS_NCCL)
+        )
+        self.no_nccl = "" if self.nccl else "no NCCL was found: pass --nccl or --python"
+
+    @cached_property
+    def torch_python(self) -> str:
+        """The path of the user's Python if its torch sees a GPU, else empty."""
+        return printed(self.options.python, "-c", SEES_A_GPU)
+
+    @property
+    def no_torch(self) -> str:
+        return (
+            "" if self.torch_python else f"{self.options.python} has no torch that sees a GPU: pass --python"
+        )
+
+    @property
+    def idle(self) -> Mapping[str, int]:
+        """The bytes in use on each GPU without the check's jobs."""
+        return {gpu.uuid: gpu.used for gpu in self.gpus}
+
+    @property
+    def gpu_count(self) -> int:
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        return len(visible.split(",")) if visible else len(self.gpus)
+
+    def job(self, *options: str | Path) -> list[str | Path]:
+        """Return the command of a small job that needs only the driver."""
+        return [*JOB, "--mib", str(self.mib // 8), *options]
+
+    def do(self, name: str, work: Callable[[Facts], object], lacks: str = "") -> None:
+        self._verdicts.do(name, work, self.options.limit, lacks)
+
+    def with_nccl(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
+        self.do(f"{title}: sums", partial(self.jobs.run, training), lacks)
+        if local:
+            self.do(f"{title}: down and up", partial(self.parts, training, down=True, held=False), lacks)
+            self.do(f"{title}: down, held and up", partial(self.parts, training, down=True), lacks)
+        self.snapshot(f"{title}: ", training, lacks)
+
+    def snapshot(self, title: str, training: Training, lacks: str) -> None:
+        self.do(f"{title}take", partial(self.jobs.take, training), lacks)
+        self.do(f"{title}kill and restore", partial(self.jobs.restore, training), lacks)
+
+    def parts(
+        self, training: Training, facts: Facts, *, down: bool = False, held: bool = True, arenas: bool = False
+    ) -> None:
+        """Do parts of a take without criu, and see the job go on."""
+        self.jobs.use(training)
+        with parts.communicators_down(self.jobs.tree(), facts) if down else nullcontext():
+            if held:
+                self.hold(facts, arenas=arenas)
+        self.jobs.goes_on()
+
+    def hold(self, facts: Facts, *, arenas: bool = False) -> None:
+        """Move the running job's GPU memory to the host and back."""
+        parts.hold(
+            self.jobs.tree(), self.jobs.evidence / "cw-gpu.log", self.idle, facts, custom_storage=arenas
+        )

@@ -1,0 +1,291 @@
+"""The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import re
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from cw_snapshot.coordinator.admin.gpu_check import parts, replay
+from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, Facts
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import JOB, PROGRAMS, SEES_A_GPU, StepRunner, printed
+from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import DriverFeature
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.process_info import gather
+from cw_snapshot.snapshot.native import native_dir, program
+
+_TORCH_STEPS = 5000
+"""Of the undisturbed training: more than the other gets to."""
+_SUM_MIB = 256
+"""Of the sums that measure the bandwidth."""
+_MACHINE = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
+_PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
+"""Of one lane, one way, by generation."""
+_ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
+_RESCUE_SECONDS = 2
+
+
+def _rdma_devices() -> list[str]:
+    return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+
+
+class DriverSteps:
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self._options = runner.options
+        self._jobs = runner.jobs
+        self._do = runner.do
+        self._job = runner.job
+        self._library = runner.nccl
+        self._no_nccl = runner.no_nccl
+
+    def groups(self) -> dict[str, Callable[[], None]]:
+        return {
+            BEFORE: partial(self._do, "machine", self._machine),
+            "nccl": self._nccl,
+            "gpu": self._one_gpu,
+            "storage": self._storage,
+            "workers": self._workers,
+            "torch": self._torch,
+            "checkpoint": self._checkpoint,
+            "gpus": self._all_gpus,
+            "same-step": self._same_step,
+            "nodes": self._nodes,
+            "migrate": self._migrate,
+            "bandwidth": self._bandwidth,
+            AFTER: partial(self._do, "nothing is left", self._clean),
+        }
+
+    def _nccl(self) -> None:
+        command = self._job("--nccl", self._library)
+        alone = partial(self._runner.parts, Training("nccl1", command), down=True)
+        self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
+        self._runner.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
+
+    def _one_gpu(self) -> None:
+        large, small = (
+            Training("held", [*JOB, "--mib", str(self._runner.mib)]),
+            Training("taken", self._job()),
+        )
+        self._do("copies without us", self._copies)
+        self._do("undisturbed training", partial(self._jobs.run, large))
+        self._do("held and brought back", partial(self._runner.parts, large))
+        self._do("two ranks held together", partial(self._runner.parts, Training("ranks", self._job(), 2)))
+        self._runner.snapshot("", small, "")
+
+    def _storage(self) -> None:
+        """The driver's custom storage calls, and a job that is taken with them and without."""
+        why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
+        lacks, option = why and f"{why}: {fix}", ("--gpu-custom-storage",)
+        training = Training("arenas", [*JOB, "--mib", str(self._runner.mib)], take_options=option)
+        self._do(
+            "custom storage: held and brought back",
+            partial(self._runner.parts, training, arenas=True),
+            lacks,
+        )
+        self._do("custom storage: both pauses", partial(self._compare, training), lacks)
+        self._do("custom storage: kill and restore", partial(self._jobs.restore, training), lacks)
+        spread = replace(self._spread("all-arenas", []), take_options=option)
+        lacks = lacks or (self._no_nccl if spread.ranks > 1 else "needs two GPUs")
+        self._do("custom storage, all GPUs: both pauses", partial(self._compare, spread), lacks)
+        self._do("custom storage, all GPUs: kill and restore", partial(self._jobs.restore, spread), lacks)
+
+    def _compare(self, training: Training, facts: Facts) -> None:
+        """After each take the job compares all its GPU memory with what it should hold."""
+        for name, one in (("driver", replace(training, take_options=())), ("arenas", training)):
+            facts[name] = {}
+            self._jobs.take(one, facts[name])
+        if unused := [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]:
+            raise StepFailedError(f"the take did without arenas: {unused[0]['evidence']}")
+        facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
+
+    def _workers(self) -> None:
+        """With a communicator if possible: the workers inherit its files too."""
+        nccl = ("--nccl", self._library) if self._library else ()
+        training = Training("workers", self._job("--workers", "2", *nccl))
+        self._do("forked workers: pinned memory", partial(self._forked, training))
+        self._runner.snapshot("forked workers: ", training, "")
+
+    def _forked(self, training: Training, facts: Facts) -> None:
+        self._jobs.run(training, facts)
+        facts["start_seconds"] = list(map(float, re.findall(r"worker started in (\S+)", self._jobs.output())))
+        users = [one for one in gather(self._jobs.tree()) if CudaBackend.find([one])]
+        facts["devices"] = {one.who: sorted({f for f in one.files if f.startswith("/dev/")}) for one in users}
+        if len(users) > training.ranks:
+            raise StepFailedError("workers have kept the GPU's device files")
+
+    def _torch(self) -> None:
+        lacks = self._runner.no_torch
+        command = (self._runner.torch_python, str(PROGRAMS / "gpu_train.py"), str(self._runner.mib // 8))
+        losses: dict[str, str] = {}
+
+        def undisturbed(_: Facts) -> None:
+            self._jobs.use(Training("undisturbed", [*command, "0"]))
+            losses.update((step, loss) for _, step, loss in self._jobs.goes_on(_TORCH_STEPS))
+
+        self._do("torch: undisturbed training", undisturbed, lacks)
+        self._runner.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+
+    def _checkpoint(self) -> None:
+        python = printed(self._options.python, "-c", f"import cw_snapshot.torch; {SEES_A_GPU}")
+        lacks = f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
+        self._do("checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else lacks)
+
+    def _save_and_load(self, _: Facts) -> None:
+        self._jobs.stop()
+        with TemporaryDirectory(dir=self._jobs.evidence.parent) as folder:
+            command = [self._options.python, "-B", str(PROGRAMS / "gpu_checkpoint.py"), folder]
+            done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        if done.returncode:
+            raise StepFailedError(done.stderr[-2000:])
+
+    def _spread(self, name: str, nodes: Sequence[str]) -> Training:
+        return Training(name, self._job("--nccl", self._library, "--spread"), self._runner.gpu_count, nodes)
+
+    def _all_gpus(self) -> None:
+        training = self._spread("gpus", [])
+        self._runner.with_nccl(
+            "NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs"
+        )
+
+    def _same_step(self) -> None:
+        command = self._job("--nccl", self._library, "--lose-peer")
+        training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
+        self._do("same step: NCCL's error is held, then told", partial(self._held, training), self._no_nccl)
+        python, _, gpus = printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
+        lacks = "" if python else f"{self._options.python} has no torch: pass --python"
+        self._do("same step: replay on CPUs", partial(replay.run, python, "cpu", self._jobs.evidence), lacks)
+        lacks = lacks or ("" if int(gpus) > 1 else "needs a torch that sees two GPUs")
+        self._do("same step: replay on GPUs", partial(replay.run, python, "cuda", self._jobs.evidence), lacks)
+
+    def _held(self, training: Training, facts: Facts) -> None:
+        self._jobs.use(training)
+        log = self._jobs.output()
+        self._jobs.stop()
+        facts["result"] = re.findall(r"error \d+ came after .*", log)[0]
+        if (notices := log.count("can be rescued")) != 1:
+            raise StepFailedError(f"{notices} ranks said that they wait, and only the survivor should")
+
+    def _nodes(self) -> None:
+        training = self._spread("nodes", self._options.nodes)
+        self._runner.with_nccl(
+            "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
+        )
+
+    def _migrate(self) -> None:
+        """The job runs on all nodes but the last, which is the spare."""
+        nodes = self._options.nodes
+        training = self._spread("migrate", nodes[:-1])
+        lacks = self._no_nccl if training.nodes else "needs two nodes in --nodes"
+        self._do("live migration, there and back", partial(self._jobs.migrate, training, nodes[-1:]), lacks)
+
+    def _bandwidth(self) -> None:
+        """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
+        rather than use another. Both jobs start without `--gpu`, which may turn NCCL's InfiniBand off.
+        """
+        transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if _rdma_devices() else "tcp")
+        nodes = self._options.nodes
+        lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
+        size = str(min(_SUM_MIB, self._runner.mib // 8))
+        job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
+        own: Facts = {}
+
+        def measure(name: str, plugin: str, facts: Facts) -> None:
+            # By name and folder: not every NCCL takes a path.
+            folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
+            settings = [f"NCCL_NET={name}", f"NCCL_NET_PLUGIN={plugin}", f"LD_LIBRARY_PATH={folders}"]
+            settings += [f"CWSNAP_NET_TRANSPORT={transport}", "NCCL_DEBUG=INFO"]
+            training = replace(self._spread(name, nodes), command=["env", *settings, *job], run_options=())
+            self._jobs.run(training, facts)
+            log = self._jobs.output()
+            self._jobs.stop()
+            facts["gpu_direct"] = "/GDRDMA" in log
+            told = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", log, re.MULTILINE)
+            rate, small = (median(map(float, column)) for column in zip(*told, strict=True))
+            facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small}
+            way = f"{transport} with GPUDirect" if facts["gpu_direct"] else transport
+            facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small:.0f} us"
+            if name != "cwsnap":
+                own.update(facts)
+            elif own:
+                facts["ratio"] = round(rate / own["bus_gb_s"], 3)
+                facts["result"] += f"; {facts['ratio']:.0%} of NCCL's own bandwidth"
+
+        theirs = "IB" if transport == "rdma" else "Socket"
+        self._do("bandwidth: NCCL's own transport", partial(measure, theirs, "none"), lacks)
+        self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), lacks)
+
+    def _machine(self, facts: Facts) -> None:
+        facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
+        gpus = gpu_inventory.read()
+        facts["gpus"] = [asdict(gpu) for gpu in gpus]
+        self._runner.gpus = gpus
+        if unhealthy := [gpu.describe_failure() for gpu in gpus if gpu.failure]:
+            raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
+        host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+        self._runner.mib = facts["mib"] = (
+            min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
+        )
+        told = printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
+        facts |= dict(zip(_MACHINE.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False))
+        with suppress(ValueError, KeyError):
+            lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
+            facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
+        (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
+        facts["rdma"] = _rdma_devices()
+        facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
+        cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+        facts["machine"] = {
+            "cpu": cpu[1] if cpu else platform.machine(),
+            "cores": os.cpu_count(),
+            "memory_gib": round(procfs.meminfo()["MemTotal"] / (1 << 30), 1),
+            "kernel": platform.release(),
+            "criu": find_criu().version_text,
+            "load": os.getloadavg()[0],
+        }
+        models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
+        facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
+        self._jobs.make_repository()
+        findings = self._jobs.command("doctor", may_fail=True)["findings"]
+        facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
+        if failed := [f["what"] for f in findings if f["severity"] == "refusal"]:
+            raise StepFailedError("; ".join(failed))
+        # `doctor` only warns of this, since a machine can still take jobs without GPUs.
+        why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
+        if why:
+            raise StepFailedError(f"the driver can't checkpoint processes: {why}; {fix}")
+
+    def _copies(self, facts: Facts) -> None:
+        self._jobs.stop()
+        done = subprocess.run(
+            self._job("--copies"), capture_output=True, text=True, errors="replace", check=False
+        )
+        if done.returncode:
+            raise StepFailedError(done.stderr[-2000:])
+        facts |= json.loads(done.stdout)
+
+    def _clean(self, facts: Facts) -> None:
+        self._jobs.stop()
+        while True:
+            fuller = parts.fuller_than(self._runner.idle)
+            facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in fuller]
+            if not facts["left"]:
+                return
+            time.sleep(0.5)

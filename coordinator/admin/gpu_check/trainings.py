@@ -1,0 +1,244 @@
+"""Starting, watching, taking and restoring the check's jobs, through the command line."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.errors import ExitCode
+from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.kernel.work_folder import work_folder_of
+
+MORE = 20
+"""Steps that have to follow whatever was done to a job: more than gpu_job.py needs to compare its memory."""
+_LINE = re.compile(r"^(\d+) (\d+) (\S+)\n", re.MULTILINE)
+"""Rank, step and loss. Libraries print other lines."""
+_OWN = ("CW_SNAPSHOT_LIBCUDA", "CW_SNAPSHOT_CRIU", "CW_SNAPSHOT_NATIVE_DIR", "CW_SNAPSHOT_NCCL_TIMEOUT")
+"""The only settings of the caller that apply: the check must not touch their jobs, keys or repository."""
+_NEVER_FORCED = {"gpu-host-memory", "gpu-shared-memory", "cuda-ipc"}
+"""Refusals that the check obeys: the kernel would kill, or the driver might hang before the later steps."""
+
+
+class _CommandRefusedError(StepFailedError):
+    """The command has changed nothing."""
+
+
+@dataclass(frozen=True)
+class Training:
+    name: str
+    command: Sequence[str | Path]
+    ranks: int = 1
+    """On each node."""
+    nodes: Sequence[str] = ()
+    losses: Mapping[str, str] | None = None
+    """The right one for each step, if the job does not check itself."""
+    take_options: Sequence[str] = ()
+    run_options: Sequence[str] = ("--gpu",)
+    restore_options: Sequence[str] = ()
+    starts_ranks: bool = False
+    """Whether the command starts its ranks itself, as torchrun does."""
+
+
+class Trainings:
+    """Runs one job at a time, with state and repository in `folder`."""
+
+    def __init__(self, folder: Path, cluster: Path | None) -> None:
+        self.evidence = folder / "evidence"
+        self.evidence.mkdir()
+        self._folder, self._cluster = folder, cluster
+        self._records = JobRecords(folder / "state")
+        self._current: Training | None = None
+        self._id = self._snapshot = ""
+        self._sound = False
+        self._prefix: Sequence[str] = ()
+        (folder / "config.yaml").write_text("{}\n")
+        self._environment = {
+            "NCCL_DEBUG": "INFO",
+            **{k: v for k, v in os.environ.items() if k.startswith(_OWN) or not k.startswith("CW_SNAPSHOT_")},
+            "CW_SNAPSHOT_CONFIG": str(folder / "config.yaml"),
+            "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
+            "CW_SNAPSHOT_REPOSITORY": str(folder / "repository"),
+        }
+
+    def command(self, *words: str | Path, may_fail: bool = False) -> Facts:
+        """Run cw-snapshot with `--json`, and record what it says."""
+        on_nodes = self._current and self._current.nodes
+        environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
+        line = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
+        done = subprocess.run(
+            line, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
+        )
+        if words[0] != "logs":
+            with (self.evidence / "commands.log").open("a") as log:
+                print("#", *words, f"\n{done.stdout}{done.stderr}exit status {done.returncode}\n", file=log)
+        if done.returncode and not may_fail:
+            kind = _CommandRefusedError if done.returncode == ExitCode.REFUSED else StepFailedError
+            raise kind(f"{words[0]}: {done.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
+        document: Facts = json.loads(done.stdout or "{}")
+        return document
+
+    @contextmanager
+    def behind(self, prefix: Sequence[str]) -> Iterator[None]:
+        """In this block, command lines begin with these words."""
+        self._prefix = prefix
+        try:
+            yield
+        finally:
+            self._prefix = ()
+
+    def scratch(self, name: str) -> Path:
+        """Make a folder for a job's files, which the archive does not get."""
+        (self._folder / name).mkdir()
+        return self._folder / name
+
+    def use(self, training: Training) -> None:
+        """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
+        if training is not self._current or not self._sound:
+            self.stop()
+            self._current, self._snapshot = training, ""
+            self._id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
+            self._sound = False
+            ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
+            where = [*ranks, *_on(training.nodes)]
+            self.command("run", "--job-id", self._id, *training.run_options, *where, "--", *training.command)
+            self.goes_on(1)
+        self._sound = False
+
+    def tree(self) -> tree.Tree:
+        return tree.find(self._records.running(self._id).root_pid)
+
+    def output(self) -> str:
+        assert self._current
+        if self._current.nodes:
+            text = "\n".join(one["output"] for one in self.command("logs", self._id)["trees"])
+        else:
+            text = Path(self._records.find(self._id).record.log).read_text(errors="replace")
+        (self.evidence / f"{self._id}.log").write_text(text)
+        return text
+
+    def goes_on(self, more: int = MORE) -> list[tuple[str, str, str]]:
+        """Wait for more steps of every rank, and check all losses so far. Returns them."""
+        training = self._current
+        assert training
+        ranks = [str(rank) for rank in range(training.ranks * max(1, len(training.nodes)))]
+        wanted = Counter(rank for rank, _, _ in _LINE.findall(self.output())) + Counter(ranks * more)
+        while True:
+            ended = not training.nodes and self._records.find(self._id).state is not JobState.RUNNING
+            text = self.output()
+            if failure := re.search("^FAILED on (rank .*)", text, re.MULTILINE):
+                raise StepFailedError("; ".join([failure[1], *re.findall("NCCL WARN (.*)", text)[:1]]))
+            if ended or "Traceback" in text:
+                raise StepFailedError(f"the job has ended: {_LINE.sub('', text)[-1000:]}")
+            told = _LINE.findall(text)
+            if Counter(rank for rank, _, _ in told) >= wanted:
+                break
+            time.sleep(0.2)
+        right = training.losses
+        if wrong := [t for t in told if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]:
+            raise StepFailedError(f"{len(wrong)} losses differ from the undisturbed training's: {wrong[:3]}")
+        self._sound = True
+        return told
+
+    def run(self, training: Training, facts: Facts) -> None:
+        self.use(training)
+        facts["ranks"] = len({rank for rank, _, _ in self.goes_on()})
+        facts["nccl"] = sorted(set(re.findall(r"NCCL version \S+|Using network \S+", self.output())))
+
+    def make_repository(self) -> None:
+        if not (self._folder / "repository").exists():
+            self.command("repo init")
+
+    def refusals(self) -> set[str]:
+        """Return the codes of the findings for which a take of the running job would be refused."""
+        plan = self.command("take", self._id, "--gpu", "--plan", may_fail=True)
+        nodes = plan["nodes"].values() if "nodes" in plan else [plan]
+        return {
+            one["code"] for node in nodes for one in node.get("findings", ()) if one["severity"] == "refusal"
+        }
+
+    def take(self, training: Training, facts: Facts) -> None:
+        self.make_repository()
+        self.use(training)
+        words, refused = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options], ""
+        try:
+            report = self.command(*words)
+        except _CommandRefusedError as error:
+            # Preflight knows no real GPU: whether it is right is a part of the question.
+            facts["first_try"] = refused = str(error)
+            if self.refusals() & _NEVER_FORCED:
+                raise
+            report = self.command(*words, "--force")
+        self._snapshot = report["snapshot"]
+        kept = ("pause_seconds", "pause_parts_seconds", "node_times", "extra_memory_bytes", "findings")
+        facts |= {name: report[name] for name in kept if name in report}
+        facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
+        self.goes_on()
+        if refused:
+            raise StepFailedError(f"it worked, but only with --force: {refused}")
+
+    def take_refused(self) -> None:
+        """See a take of the running job refused, and the job go on."""
+        with suppress(_CommandRefusedError):
+            self.command("take", self._id, "--gpu")
+            raise StepFailedError("the take was not refused")
+        self.goes_on()
+
+    def restore(self, training: Training, facts: Facts) -> None:
+        """Kill what :meth:`take` took, and restore it: on several nodes, each tree on the next one."""
+        if training is not self._current or not self._snapshot:
+            raise StepFailedError("the take left no snapshot")
+        self._sound = False
+        self._kill()
+        begun = time.monotonic()
+        where = _on([*training.nodes[1:], *training.nodes[:1]])
+        self.command("restore", self._snapshot, *training.restore_options, *where)
+        facts["seconds"] = round(time.monotonic() - begun, 2)
+        self.goes_on()
+
+    def migrate(self, training: Training, spare: Sequence[str], facts: Facts) -> None:
+        """Migrate the tree of rank 0 to the spare and back, and record each pause beside its prediction."""
+        self.use(training)
+        first, kept = training.nodes[0], ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
+        for way, source, destination in (("there", first, spare[0]), ("back", spare[0], first)):
+            self._sound = False
+            report = self.command("migrate", self._id, "--gpu", "--from", source, "--to", destination)
+            facts[way] = {name: report[name] for name in (*kept, "trees", "findings")}
+            self.goes_on()
+
+    def _kill(self) -> None:
+        self.command("stop", self._id, "--grace", "0s", may_fail=True)
+
+    def stop(self) -> None:
+        """End the job, and keep the logs of its operations."""
+        if self._current:
+            self._kill()
+            with suppress(Exception):  # it may never have started
+                self.output()
+            self._current = None
+        for log in self._folder.glob("state/operations/*/*.log"):
+            shutil.copy(log, self.evidence / f"{log.parent.name}-{log.name}")
+
+    def left(self) -> list[str]:
+        """Jobs and work folders that are still on this machine."""
+        folders = [work_folder_of(path.name) for path in self._folder.glob("state/operations/*")]
+        jobs = [view.record.id for view in self._records.all() if view.state is JobState.RUNNING]
+        return jobs + [str(folder) for folder in folders if folder.exists()]
+
+
+def _on(nodes: Sequence[str]) -> list[str]:
+    return ["--nodes", ",".join(nodes)] if nodes else []

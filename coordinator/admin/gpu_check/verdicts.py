@@ -1,0 +1,134 @@
+"""Running steps, each with a time limit and a verdict, and the archive that records them."""
+
+from __future__ import annotations
+
+import io
+import json
+import signal
+import socket
+import sys
+import tarfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, Facts, answers
+from cw_snapshot.coordinator.admin.status.report_bundle import write_private
+from cw_snapshot.coordinator.state.directory import sync_folder
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding
+
+
+class StepFailedError(Exception):
+    """The step has found something that does not work."""
+
+
+class LateError(BaseException):
+    """The step's time is over. No Exception, so that nothing on the way takes it for a failure of its own."""
+
+
+@dataclass
+class GpuCheckReport:
+    """What a check has found so far."""
+
+    groups: Sequence[str]
+    """Those that it is to run."""
+    steps: list[CheckStep] = field(default_factory=list)
+    complete: bool = False
+    """Whether it has come to its end."""
+    at: float = field(default_factory=time.time)
+    host: str = field(default_factory=socket.gethostname)
+
+    @property
+    def findings(self) -> dict[str, list[Finding]]:
+        return answers(self.groups, self.steps)
+
+    def to_json(self) -> Facts:
+        findings = [one.to_json() | {"part": part} for part, own in self.findings.items() for one in own]
+        return {
+            "check": "gpu",
+            "begun": datetime.fromtimestamp(self.at, UTC).isoformat(timespec="seconds"),
+            "steps": [asdict(step) for step in self.steps],
+            "findings": findings,
+        }
+
+
+class Verdicts:
+    """Fills a report. It is on disk before each step, because a failing driver can take the machine with it.
+
+    :param evidence: the folder that becomes the archive.
+    :param copy: where check.json goes besides.
+    :param page: renders the report as it is then.
+    """
+
+    def __init__(
+        self,
+        report: GpuCheckReport,
+        evidence: Path,
+        archive: Path,
+        copy: Path | None,
+        page: Callable[[], bytes],
+    ) -> None:
+        self.report = report
+        self.group = ""
+        """Of the steps that are done now."""
+        self._evidence = evidence
+        self._archive = archive
+        self._copy = copy
+        self._page = page
+
+    def do(self, name: str, work: Callable[[Facts], object], seconds: float, lacks: str = "") -> None:
+        """Run a step for at most so many seconds, or skip it because the machine `lacks` something."""
+        step = CheckStep(name, "skipped" if lacks else "not done", why=lacks, group=self.group)
+        self.report.steps.append(step)
+        if not lacks:
+            self.write()
+            begun = time.monotonic()
+            step.why = self._failure(work, step.facts, seconds)
+            step.verdict = "FAILED" if step.why else "ok"
+            step.seconds = round(time.monotonic() - begun, 2)
+        print(f"{step.verdict:8} {step.name}  {step.seconds} s", file=sys.stderr, flush=True)
+
+    def _failure(self, work: Callable[[Facts], object], facts: Facts, seconds: float) -> str:
+        try:
+            with limited(seconds):
+                work(facts)
+        except LateError:
+            return f"not within {seconds:.0f} s (--limit)"
+        except CwError as error:
+            return "\n".join([error.message, *error.evidence])
+        except StepFailedError as error:
+            return str(error) or "failed"
+        except Exception as error:  # whatever it is, the others may work
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def write(self) -> None:
+        document = self.report.to_json()
+        (self._evidence / "verdict.html").write_bytes(self._page())
+        for path in filter(None, (self._evidence / "check.json", self._copy)):
+            path.write_text(json.dumps(document, indent=1) + "\n")
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as archive:
+            archive.add(self._evidence, "gpu-check")
+        write_private(packed.getvalue(), self._archive, force=True)
+        sync_folder(self._archive.parent)
+
+
+@contextmanager
+def limited(seconds: float) -> Iterator[None]:
+    """:raises LateError: in whatever is done after so long, and again when that takes its time to end."""
+
+    def late(*_: object) -> None:
+        raise LateError
+
+    before = signal.signal(signal.SIGALRM, late)
+    signal.setitimer(signal.ITIMER_REAL, seconds, 10)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)

@@ -1,0 +1,313 @@
+"""Copies job records, the policies' state and drained nodes between this machine and the cluster's store.
+
+Each step is safe to repeat, so the command may be killed at any instant. A job's record is written under its
+hold, and an imported file is renamed last.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.admin.import_export.choice import RecordedJob, best_record, relocated
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
+from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.cluster.lost_trees import reconstruct_job
+from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
+from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON, ALWAYS_ON_KEY
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.storage.shared import REBUILT_MARKS
+from cw_snapshot.coordinator.state.store.directory import DirectoryStore
+from cw_snapshot.coordinator.state.store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.errors import CwError, ExitCode
+
+COPIED, REBUILT, KEPT, FAILED = "copied", "rebuilt", "kept", "failed"
+
+
+class NoClusterStoreError(CwError):
+    """The cluster file {path} names no store, so there is nothing to import into or export from.
+
+    Fix: add `store` to it first, or take it out only after the export; see docs/guides/cluster-store.md.
+    """
+
+    code = "no-cluster-store"
+    exit_code = ExitCode.USAGE
+
+
+class NoFittingRecordError(CwError):
+    """No record or snapshot here describes job {job} as it runs on {nodes}.
+
+    Fix: `cw-snapshot cluster import` on the machine that last started, restored or migrated it. If there is
+    none, the job runs on without snapshots, and `cw-snapshot stop {job}` ends it.
+    """
+
+    code = "no-fitting-record"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class TransferResult:
+    """What was done, or would be done, about one job, policy state or node."""
+
+    kind: str
+    """`job`, `schedule`, `healing`, `drain` or `probes`."""
+    name: str
+    action: str
+    """`copied`, `rebuilt` from the nodes and snapshots, `kept` as the target has it, or `failed`."""
+    detail: str = ""
+
+
+def import_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferResult]:
+    """Move this machine's records into the cluster's store, and yield each step. A record that fails does
+    not stop the others. Nodes need not answer.
+
+    Running jobs whose records are missing or out of date get new ones.
+
+    :raises NoClusterStoreError, ClusterStoreUnreachableError:
+    """
+    return _Transfer(settings, importing=True, plan_only=plan_only).run()
+
+
+def export_records(settings: Settings, *, plan_only: bool = False) -> Iterator[TransferResult]:
+    """Copy the store's records into this machine's state directory, and yield each step.
+
+    :raises NoClusterStoreError, ClusterStoreUnreachableError:
+    """
+    return _Transfer(settings, importing=False, plan_only=plan_only).run()
+
+
+@dataclass(frozen=True, slots=True)
+class _Decision:
+    right: RecordedJob
+    action: str
+    detail: str
+    runs: bool
+
+
+class _Transfer:
+    def __init__(self, settings: Settings, *, importing: bool, plan_only: bool) -> None:
+        if settings.cluster is None:
+            raise NoClusterError()
+        self._settings, self._importing, self._plan_only = settings, importing, plan_only
+        self._store, self._directory = open_store(settings), DirectoryStore(settings.state_dir)
+        if not self._store.shared:
+            raise NoClusterStoreError(path=settings.cluster)
+        self._cluster = Cluster.load(settings.cluster)
+        self._shared, self._local = (
+            ClusterJobStore(settings.state_dir, lambda: self._store),
+            ClusterJobStore(settings.state_dir),
+        )
+        self._source, self._target = (self._local, self._shared) if importing else (self._shared, self._local)
+
+    def run(self) -> Iterator[TransferResult]:
+        self._shared.listed()
+        offered = set(self._source.names())
+        if error := self._shared.outage():
+            raise error
+        running = {job for jobs in self._running.values() for job in jobs} if self._importing else set()
+        for job in sorted(offered | running):
+            yield from _isolated("job", job, partial(self._job, job, offered=job in offered))
+        yield from self._policy_state(REPOSITORY)
+        membership = Membership.of(self._settings)
+        marked = {node: membership.marks.state(node) for node in self._cluster.nodes}
+        for node, state in (marked if self._importing else membership.states(marked)).items():
+            if state.draining:
+                yield from _isolated("drain", node, partial(self._drain, membership, node, state.reason))
+        yield from _isolated("probes", ALWAYS_ON, self._probes)
+
+    @cached_property
+    def _running(self) -> dict[str, set[str]]:
+        """The jobs that run on each node that answers."""
+        answers, _ = describe_nodes_patiently("", self._cluster)
+        return {node: set(a.running_jobs) for node, a in answers.items() if not isinstance(a, CwError)}
+
+    @cached_property
+    def _listed(self) -> set[str]:
+        """The source's jobs that are not known to have ended."""
+        return {job.id for job in self._source.active()}
+
+    def _job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
+        if (decision := self._decide(job)) is None or (decision.action == KEPT and not offered):
+            return
+        with ExitStack() as held:
+            if not self._plan_only:
+                locked = [self._local] if offered else []
+                locked += [self._shared] if self._importing and decision.action != KEPT else []
+                for records in locked:
+                    held.enter_context(records.restart_lock(job))
+                    held.enter_context(records.lock(job))
+                if decision.action != KEPT and (decision := self._decide(job)) is None:
+                    return
+            if offered:  # first: a runner that finds the job must find its budgets
+                yield from self._policy_state(job)
+            if not self._plan_only:
+                self._carry_out(job, decision)
+        yield TransferResult("job", job, decision.action, decision.detail)
+
+    def _decide(self, job: str) -> _Decision | None:
+        """Compare a job's records with the nodes. Return None if it is no job on nodes."""
+        stored, local = _read(self._shared, job), _read(self._local, job)
+        if error := self._shared.outage(job):
+            raise error
+        records = [one for one in (stored, local) if one]
+        survey = self._survey(job, records)
+        runs_on = [one.node for one in sorted(survey.seen, key=lambda one: one.tree) if one.runs]
+        if not (records or runs_on):
+            return None
+        first_hand = [one for one in records if not (one is stored and local and self._is_rebuilt(one.job))]
+        right = best_record(first_hand, survey.seen, survey.awake) or best_record(
+            records, survey.seen, survey.awake
+        )
+        action = COPIED
+        if right is None and self._importing:
+            right, action = self._rebuild(job, records, survey), REBUILT
+        elif right is None:
+            right = stored  # no worse than it was in the store
+        if right is None:
+            raise NoFittingRecordError(job=job, nodes=", ".join(runs_on) or "other nodes")
+        if right == (stored if self._importing else local):
+            action = KEPT
+        detail = (
+            f"runs on {', '.join(runs_on)}" if runs_on else "stopped" if right.job.stopped else "no tree runs"
+        )
+        if silent := [node for node in right.job.may_run_on if node not in survey.awake]:
+            detail += f"; not checked on {', '.join(silent)}: no answer"
+        if right.migration:
+            detail += f"; with its open migration {right.migration.operation}"
+        return _Decision(right, action, detail, bool(runs_on))
+
+    def _survey(self, job: str, records: list[RecordedJob]) -> NodeSurvey:
+        """Ask the nodes that the records name, and those that run the job."""
+        named = {node for one in records for node in (one.migration.nodes if one.migration else ())}
+        named |= {node for one in records for node in one.job.may_run_on}
+        asked = [node for node, jobs in self._running.items() if node in named or job in jobs]
+        return survey_nodes(job, self._cluster, asked)
+
+    def _rebuild(self, job: str, records: list[RecordedJob], survey: NodeSurvey) -> RecordedJob | None:
+        """Make a record that the nodes confirm, from an outdated one or the job's newest snapshot."""
+        known = [relocated(one.job, survey.seen) for one in records if not one.job.stopped]
+        members = [one.node for one in survey.seen if one.state != "lost"]
+        taken = []
+        with (
+            suppress(*([CwError] if best_record(known, survey.seen, survey.awake) else [])),
+            recovery_sources(self._settings, self._cluster, job, survey.awake, members=members) as offered,
+        ):
+            taken = [one.commit for one in offered.snapshots if summary_of(one.commit).get("cluster_job")]
+        if taken:
+            rebuilt = reconstruct_job(taken[0], survey.seen)
+            lease, since = (
+                job_leases.lease_status(job, self._cluster),
+                summary_of(taken[0])["cluster_job"]["started"],
+            )
+            if lease and lease.incarnation == rebuilt.incarnation and lease.started >= since:
+                # The witnesses know the exact start, without which the lease would prove nothing.
+                rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())
+            elif rebuilt.started != since:
+                rebuilt = replace(rebuilt, lease=0)
+            known.append(RecordedJob(rebuilt))
+        return best_record(known, survey.seen, survey.awake)
+
+    def _is_rebuilt(self, job: ClusterJob) -> bool:
+        """Return whether the store's record is still the one that an import has rebuilt. The record of the
+        machine that started the job is better: it also has the redirections of migrations.
+        """
+        mark = self._store.get(f"{REBUILT_MARKS}/{job.id}.json")
+        return mark is not None and mark.document == _mark(job)
+
+    def _carry_out(self, job: str, decision: _Decision) -> None:
+        if decision.action != KEPT:
+            if self._importing:
+                mark = _mark(decision.right.job) if decision.action == REBUILT else None
+                self._store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
+            self._target.save(decision.right.job)
+            if decision.right.migration:
+                self._target.save_migration(decision.right.migration)
+            else:
+                self._target.close_migration(job)
+            if not decision.runs and job not in self._listed:
+                self._target.mark_inactive(decision.right.job)
+        for suffix in ("json", "move") if self._importing else ():
+            _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
+
+    def _drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
+        file = membership.marks.folder / f"{node}.drain"
+        action = KEPT if file.exists() and not self._importing else COPIED
+        if self._importing and not self._plan_only:
+            membership.drain(node, reason)
+            _set_aside(file)
+        elif not self._plan_only:
+            membership.marks.drain(node, reason)
+        yield TransferResult("drain", node, action, reason)
+
+    def _probes(self) -> Iterator[TransferResult]:
+        """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
+        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
+        source, target = stores if self._importing else stores[::-1]
+        if (offered := source.get(ALWAYS_ON_KEY)) is None:
+            return
+        present = target.get(ALWAYS_ON_KEY)
+        kept = present is not None and (self._importing or present.document == offered.document)
+        if not (self._plan_only or kept):
+            target.put(ALWAYS_ON_KEY, offered.document, present.version if present else None)
+        if self._importing and not self._plan_only:
+            _set_aside(self._directory.path(ALWAYS_ON_KEY))
+        yield TransferResult("probes", ALWAYS_ON, KEPT if kept else COPIED)
+
+    def _policy_state(self, job: str) -> Iterator[TransferResult]:
+        for kind, folder in (("schedule", SCHEDULES), ("healing", HEALING)):
+            yield from _isolated(kind, job, partial(self._copy_if_newer, kind, job, f"{folder}/{job}.json"))
+
+    def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferResult]:
+        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
+        source, target = stores if self._importing else stores[::-1]
+        if (offered := source.get(key)) is None:
+            return
+        present = target.get(key)
+        if present is None or present.document["wall"] < offered.document["wall"]:
+            if not self._plan_only:
+                target.put(key, offered.document, present.version if present else None)
+            yield TransferResult(kind, job, COPIED)
+
+
+def _read(records: ClusterJobStore, job: str) -> RecordedJob | None:
+    found = records.find(job)
+    return RecordedJob(found, records.open_migration(job)) if found else None
+
+
+def _set_aside(path: Path) -> None:
+    """Rename an imported file, so that it is not imported again after the store's copy was removed."""
+    with suppress(FileNotFoundError):
+        path.replace(path.with_name(f"{path.name}.imported"))
+
+
+def _mark(job: ClusterJob) -> dict[str, Any]:
+    digest = hashlib.sha256(json.dumps(asdict(job), sort_keys=True).encode()).hexdigest()
+    return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
+
+
+def _isolated(
+    kind: str, name: str, steps: Callable[[], Iterator[TransferResult]]
+) -> Iterator[TransferResult]:
+    """Yield the steps about one record, and its error as a last one. An outage of the store is raised."""
+    try:
+        yield from steps()
+    except ClusterStoreUnreachableError:
+        raise
+    except CwError as error:
+        yield TransferResult(kind, name, FAILED, " ".join(f"{error.message} Fix: {error.fix}".split()))
+    except (OSError, LookupError, TypeError, ValueError) as error:  # a damaged record may have any shape
+        yield TransferResult(kind, name, FAILED, f"{type(error).__name__}: {error}")

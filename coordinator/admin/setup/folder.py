@@ -1,0 +1,280 @@
+"""The folder with a cluster's certificate authority, and with the files that it has issued.
+
+    authority/current.key        the authority that signs: its key and its certificate
+    authority/next.key           after `rotate begin`: trusted, but does not sign yet
+    authority/previous.key       after `rotate switch`: still trusted
+    authority/replaced/TIME/…    keys that are no longer in use; none is ever overwritten
+    ca.pem                       the certificates of all authorities that are trusted
+    coordinator.pem, .key
+    nodes/NAME/                  ca.pem, node.pem, node.key, agent.env: that node's /etc/cw-snapshot
+    etcd/NAME/                   ca.pem, etcd.pem, etcd.key
+    etcd-root.pem, .key          etcd's user `root`
+
+A command that was interrupted can be repeated.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from pathlib import Path
+
+from cryptography import x509
+
+from cw_snapshot._certificates import (
+    CertificateAuthority,
+    KeyPair,
+    hosts_of,
+    is_signed_by,
+    load_key,
+    write_private,
+)
+from cw_snapshot.coordinator.admin.setup.hosts import resolve, split_port, with_port
+from cw_snapshot.coordinator.host.trusted_paths import check_parents, refuse_foreign_links
+from cw_snapshot.coordinator.protocol.tls import CertificateError, read_pem
+from cw_snapshot.coordinator.state.directory import sync_folder
+from cw_snapshot.errors import CwError, ExitCode
+
+AGENT_PORT = 7431
+CURRENT, NEXT, PREVIOUS = "current", "next", "previous"
+_LISTEN = re.compile(r"""(?m)^AGENT_LISTEN=["']?(\S+:[0-9]{1,5})["']?\s*$""")
+
+
+class AuthorityExistsError(CwError):
+    """{path} exists, and is never overwritten.
+
+    Fix: to add nodes, use `cw-snapshot cluster issue`; to replace the authority, `cw-snapshot cluster
+    rotate`. For another cluster, choose another folder with --dir.
+    """
+
+    code = "authority-exists"
+    exit_code = ExitCode.REFUSED
+
+
+class NoAuthorityError(CwError):
+    """There is no certificate authority in {folder}.
+
+    Fix: run this where `cw-snapshot cluster init` was run, with the same --dir.
+    """
+
+    code = "no-authority"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class SetupFolder:
+    """A folder as the module describes it. Change it only within :meth:`locked`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._private = path / "authority"
+
+    @property
+    def cluster_file(self) -> Path:
+        return self.path / "cluster.json"
+
+    def init(self, valid: timedelta) -> CertificateAuthority:
+        """Create the folder if need be, and its first authority.
+
+        :raises AuthorityExistsError: it has one, or the TLS files of another.
+        """
+        refuse_foreign_links(self.path)
+        for taken in (self._file(CURRENT), self.path / "ca.pem", self.path / "coordinator.key"):
+            if os.path.lexists(taken):
+                raise AuthorityExistsError(path=taken)
+        self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+        self._private.mkdir(mode=0o700, exist_ok=True)
+        with self._lock():
+            if self.has_authority:
+                raise AuthorityExistsError(path=self._private)
+            made = self.create_authority(CURRENT, valid)
+            self.publish_authorities()
+        return made
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Wait until no other command changes the folder, and keep them out.
+
+        :raises NoAuthorityError: `cluster init` has not been run for it.
+        """
+        if not self.has_authority:
+            raise NoAuthorityError(folder=self.path)
+        with self._lock():
+            yield
+
+    @contextmanager
+    def _lock(self) -> Iterator[None]:
+        check_parents(self._private)
+        fd = os.open(self._private / ".lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(fd)
+
+    # -- authorities --------------------------------------------------------------------
+
+    @property
+    def has_authority(self) -> bool:
+        return self.has(CURRENT)
+
+    def has(self, role: str) -> bool:
+        return self._file(role).exists()
+
+    def authority(self, role: str) -> CertificateAuthority:
+        pem = read_pem(self._file(role))
+        try:
+            return CertificateAuthority.load(pem, pem)
+        except ValueError as error:
+            raise CertificateError(path=self._file(role), why=error) from error
+
+    def create_authority(self, role: str, valid: timedelta) -> CertificateAuthority:
+        made = CertificateAuthority.create("cluster", valid)
+        write_private(self._file(role), made.key_pem + made.certificate_pem, durable=True)
+        sync_folder(self._private)
+        return made
+
+    def promote_next(self) -> None:
+        """Let the next authority sign from now on. The present one becomes the previous."""
+        write_private(self._file(PREVIOUS), read_pem(self._file(CURRENT)), durable=True)
+        sync_folder(self._private)
+        self._file(NEXT).replace(self._file(CURRENT))
+        sync_folder(self._private)
+
+    def retire_previous(self) -> None:
+        self._keep_copy(self._file(PREVIOUS))
+        self._file(PREVIOUS).unlink()
+
+    def publish_authorities(self) -> None:
+        """Write the certificates of our authorities into every ca.pem."""
+        # Older releases refuse a file whose first certificate has expired, so the newest comes first.
+        roles = [role for role in (NEXT, CURRENT, PREVIOUS) if self.has(role)]
+        trusted = b"".join(dict.fromkeys(self.authority(role).certificate_pem for role in roles))
+        for folder in (self.path, *self._folders("nodes"), *self._folders("etcd")):
+            write_private(folder / "ca.pem", trusted)
+
+    def _file(self, role: str) -> Path:
+        return self._private / f"{role}.key"
+
+    # -- what was issued ----------------------------------------------------------------
+
+    def nodes(self) -> dict[str, str]:
+        """Return the nodes that have files, each with ADDRESS:PORT from its agent.env, or ""."""
+        found = {
+            folder.name: _LISTEN.findall(_text(folder / "agent.env")) for folder in self._folders("nodes")
+        }
+        return {name: listens[-1] if listens else "" for name, listens in found.items()}
+
+    def etcd_members(self) -> dict[str, str]:
+        """Return the etcd members that have a certificate, each with its IP address."""
+        found = {folder.name: _certificate(folder / "etcd.pem") for folder in self._folders("etcd")}
+        return {name: hosts_of(one)[0] for name, one in found.items() if one and hosts_of(one)}
+
+    def endpoints(self, hosts: Mapping[str, str], port: int | None) -> dict[str, str]:
+        """Return ADDRESS:PORT of these nodes' agents. What is not given stays as it was issued."""
+        issued = {name: split_port(at) for name, at in self.nodes().items() if at}
+        addresses = resolve(dict(hosts), {name: host for name, (host, _) in issued.items()})
+        return {
+            name: with_port(address, port or issued.get(name, ("", AGENT_PORT))[1])
+            for name, address in addresses.items()
+        }
+
+    def outdated(self) -> list[Path]:
+        """Return the certificates that the current authority has not signed."""
+        paths = [self.path / "coordinator.pem", self.path / "etcd-root.pem"]
+        paths += [folder / "node.pem" for folder in self._folders("nodes")]
+        paths += [folder / "etcd.pem" for folder in self._folders("etcd")]
+        signer = self.authority(CURRENT).certificate
+        return [path for path in paths if (one := _certificate(path)) and not is_signed_by(one, signer)]
+
+    def issue(self, nodes: Mapping[str, str], etcd: Mapping[str, str], valid: timedelta) -> datetime:
+        """Issue or renew the coordinator's certificate and those of these hosts. Return when they expire.
+
+        :param nodes: ADDRESS:PORT by name; "" leaves a node's agent.env as it is.
+        :param etcd: the members' IP addresses by name.
+        """
+        signer = self.authority(CURRENT)
+        if (end := signer.certificate.not_valid_after_utc) < datetime.now(UTC):
+            error = CertificateError(path=self._file(CURRENT), why=f"it has expired on {end:%Y-%m-%d}")
+            error.fix = "replace the authority with `cw-snapshot cluster rotate`."
+            raise error
+        if not (self.path / "ca.pem").exists():
+            self.publish_authorities()
+        trusted = read_pem(self.path / "ca.pem")
+        certify = partial(self._certify, signer, valid)
+        for name, endpoint in nodes.items():
+            folder = self._host_folder("nodes", name, trusted)
+            certify(folder / "node", partial(signer.node, name))
+            if endpoint:
+                _set_variables(folder / "agent.env", {"AGENT_NODE": name, "AGENT_LISTEN": endpoint})
+        for name, address in etcd.items():
+            hosts = (address, name, "localhost", "127.0.0.1")
+            certify(self._host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts))
+        if etcd:
+            certify(self.path / "etcd-root", partial(signer.client, "root"))
+        return certify(self.path / "coordinator", signer.coordinator)
+
+    def _certify(
+        self, signer: CertificateAuthority, valid: timedelta, stem: Path, issue: Callable[..., KeyPair]
+    ) -> datetime:
+        """Write STEM.pem, and return its expiry. A renewal keeps STEM.key. Under a new authority the key is
+        new too, since the old one may have leaked.
+        """
+        certificate, key_file, key = stem.with_suffix(".pem"), stem.with_suffix(".key"), None
+        if os.path.lexists(key_file):
+            if (old := _certificate(certificate)) and is_signed_by(old, signer.certificate):
+                try:
+                    key = load_key(read_pem(key_file))
+                except ValueError as error:
+                    why = f"{error}; remove it to get a new one"
+                    raise CertificateError(path=key_file, why=why) from error
+                key_file.chmod(0o600)
+            else:
+                self._keep_copy(key_file)
+        pair = issue(key=key, valid=valid)
+        if key is None:
+            pair.write(certificate, key_file)
+        else:
+            write_private(certificate, pair.certificate_pem)
+        return pair.certificate.not_valid_after_utc
+
+    @cached_property
+    def _replaced(self) -> Path:
+        return self._private / "replaced" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"
+
+    def _keep_copy(self, key: Path) -> None:
+        copy = self._replaced / key.relative_to(self.path)
+        copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private(copy, read_pem(key))
+
+    def _host_folder(self, kind: str, name: str, trusted: bytes) -> Path:
+        (self.path / kind).mkdir(mode=0o700, exist_ok=True)
+        # A copy may give this mode to /etc/cw-snapshot, whose settings all users read.
+        (folder := self.path / kind / name).mkdir(mode=0o755, exist_ok=True)
+        write_private(folder / "ca.pem", trusted)
+        return folder
+
+    def _folders(self, kind: str) -> list[Path]:
+        return sorted(path for path in (self.path / kind).glob("[!.]*") if path.is_dir())
+
+
+def _certificate(path: Path) -> x509.Certificate | None:
+    try:
+        return x509.load_pem_x509_certificates(read_pem(path))[0] if path.exists() else None
+    except ValueError:
+        return None
+
+
+def _text(path: Path) -> str:
+    return path.read_text("utf-8-sig", "surrogateescape") if path.exists() else ""
+
+
+def _set_variables(path: Path, values: Mapping[str, str]) -> None:
+    """Set variables in a systemd environment file, and keep its other lines."""
+    kept = [line for line in _text(path).splitlines() if line.partition("=")[0].strip() not in values]
+    lines = [*(f"{name}={value}" for name, value in values.items()), *kept, ""]
+    write_private(path, "\n".join(lines).encode(errors="surrogateescape"))

@@ -1,0 +1,152 @@
+"""The names and addresses of a new cluster's hosts: as typed, or from Slurm."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+
+from cw_snapshot.coordinator.config.input_files import first_errors
+from cw_snapshot.coordinator.schedulers import host_lists
+from cw_snapshot.coordinator.schedulers.slurm import client as slurm_client
+from cw_snapshot.errors import CwError, ExitCode
+
+Hosts = dict[str, str]
+"""Each host's name, with the address or other name under which to reach it; "" if none was given."""
+
+_NAME = re.compile(r"(?=.{1,253}$)\w[\w-]*(\.[\w-]+)*", re.ASCII)
+_RESOLVED_AT_ONCE = 64
+
+
+class HostListError(CwError):
+    """{text!r} is not a list of hosts: {why}.
+
+    Fix: write names and ranges, with addresses if you like: 'gpu[001-128],login1' or
+    'gpu[1-8]=10.0.0.[11-18]'.
+    """
+
+    code = "host-list"
+    exit_code = ExitCode.USAGE
+
+
+class HostAddressError(CwError):
+    """No address is known at which other nodes can reach {hosts}. Nothing was written.
+
+    Fix: correct the name, or give its address: NAME=ADDRESS.
+    """
+
+    code = "host-address"
+    exit_code = ExitCode.USAGE
+
+
+def parse_hosts(lists: Iterable[str]) -> Hosts:
+    """Parse lists whose elements are `NAMES` or `NAMES=ADDRESSES`; both sides may have ranges.
+
+    :raises HostListError: one is malformed.
+    """
+    hosts: Hosts = {}
+    for text in lists:
+        try:
+            for element in host_lists.split(text):
+                for name, address in _pairs(element):
+                    if address and hosts.get(name, "") not in ("", address):
+                        raise ValueError(f"{name} has two addresses")
+                    hosts[name] = address or hosts.get(name, "")
+                if len(hosts) > host_lists.MAX_HOSTS:
+                    raise ValueError(f"{host_lists.MAX_HOSTS} is the limit on hosts in a list")
+        except ValueError as error:
+            raise HostListError(text=text[:200], why=error) from error
+    return hosts
+
+
+def _pairs(element: str) -> Iterable[tuple[str, str]]:
+    left, equals, right = element.partition("=")
+    names = [_checked(name) for name in host_lists.expand(left)]
+    if not equals:
+        return [(name, "") for name in names]
+    if _is_ip(bare := right.removeprefix("[").removesuffix("]")):
+        right = bare
+    addresses = [one if _is_ip(one) else _checked(one) for one in host_lists.expand(right)]
+    if len(addresses) != len(names):
+        raise ValueError(f"{left} has {len(names)} name(s), but {right} has {len(addresses)}")
+    return zip(names, addresses, strict=True)
+
+
+def _checked(name: str) -> str:
+    if not _NAME.fullmatch(name := name.removesuffix(".")):
+        port = "; a port has an option of its own" if re.search(r":[0-9]+$", name) else ""
+        raise ValueError(f"{name[:80]!r} is not a host name{port}")
+    if re.fullmatch("[0-9.]+", name) and "." in name and not _is_ip(name):
+        raise ValueError(f"{name} is not an IP address")
+    return name
+
+
+def _is_ip(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text  # a zone means nothing on another host
+
+
+def slurm_hosts(partition: str | None) -> Hosts:
+    """Return Slurm's nodes with their NodeAddr, also those that are down.
+
+    :param partition: one or several, with commas; None for all.
+    :raises SlurmRefusedError: sinfo failed, or lists no node.
+    """
+    what = f"list the nodes of partition {partition}" if partition else "list its nodes"
+    chosen = f"--partition={partition}" if partition else "--all"
+    words = ("sinfo", "--Node", "--noheader", chosen, "--Format=NodeList:|,NodeAddr:|")
+    try:
+        printed = slurm_client.run(what, *words).stdout
+    except slurm_client.SlurmRefusedError as error:
+        error.fix = "run this where `sinfo` works, or name the hosts instead."
+        raise
+    if not (found := re.findall(r"(?m)^([^|\s]+)\|([^|\s]*)\|", printed)):
+        fix = "`sinfo --summarize` lists the partitions."
+        raise slurm_client.SlurmRefusedError(what=what, fix=fix, evidence=["sinfo printed no node"])
+    # Without a NodeAddr, sinfo repeats the name.
+    return parse_hosts(name if at in (name, "", "(null)") else f"{name}={at}" for name, at in found)
+
+
+def resolve(hosts: Hosts, known: Mapping[str, str]) -> dict[str, str]:
+    """Return each host's IP address. It is looked up once, here: a node's own name often means loopback on
+    that node, and leases must not depend on a name server.
+
+    :param known: the addresses chosen earlier, which hosts keep unless they are given another.
+    :raises HostAddressError: lists all hosts without a usable address.
+    """
+    asked = {name: given or known.get(name, name) for name, given in hosts.items()}
+    with ThreadPoolExecutor(_RESOLVED_AT_ONCE) as pool:
+        found = dict(zip(asked, pool.map(_look_up, asked.values()), strict=True))
+    if failed := {name: why for name, (_, why) in found.items() if why}:
+        evidence = first_errors(f"{asked[name]}: {why}" for name, why in failed.items())
+        raise HostAddressError(hosts=host_lists.compress(failed), evidence=evidence)
+    return {name: address for name, (address, _) in found.items()}
+
+
+def _look_up(host: str) -> tuple[str, str]:
+    """Return a host's address, IPv4 if it has one, or else why it has none."""
+    if _is_ip(host):
+        given = ipaddress.ip_address(host)
+        return str(given), "it stands for any address" if given.is_unspecified else ""
+    try:
+        answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        return "", getattr(error, "strerror", None) or str(error)
+    addresses = [ipaddress.ip_address(answer[4][0]) for answer in answers]
+    if usable := [one for one in addresses if not (one.is_loopback or one.is_link_local)]:
+        return str(min(usable, key=lambda one: one.version)), ""
+    return "", f"here it means {addresses[0]}, which is of no use to other nodes"
+
+
+def with_port(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def split_port(endpoint: str) -> tuple[str, int]:
+    host, _, port = endpoint.rpartition(":")
+    return host.strip("[]"), int(port)

@@ -1,0 +1,82 @@
+"""Writing the cluster file (`cluster write`)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot._certificates import write_private
+from cw_snapshot.coordinator.config.cluster_file import SCHEMA, STORE_SCHEMA, ClusterFile, ClusterFileError
+from cw_snapshot.coordinator.config.input_files import read_cluster_file
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class NodesLeftOutError(CwError):
+    """{path} has nodes that you have not named: {nodes}. Nothing was written.
+
+    Fix: name all nodes of the cluster. To remove these from the file, add --force.
+    """
+
+    code = "nodes-left-out"
+    exit_code = ExitCode.REFUSED
+
+
+class ClusterFileNotWrittenError(CwError):
+    """{path} was not written, because it would have mistakes.
+
+    Fix: correct the command's hosts and options, or what it keeps of an existing file.
+    """
+
+    code = "cluster-file-not-written"
+    exit_code = ExitCode.USAGE
+
+
+def write_cluster_file(
+    path: Path,
+    nodes: Mapping[str, str],
+    *,
+    spares: Sequence[str] | None,
+    witnesses: Sequence[str] | None,
+    etcd: Sequence[str],
+    force: bool,
+) -> ClusterFile:
+    """Write a cluster file with these nodes. Of an existing file, whatever is not given stays.
+
+    :param etcd: HOST:PORT of its members.
+    :param force: nodes of the existing file may be left out.
+    :raises ClusterFileError: the existing file can't be used.
+    :raises ClusterFileNotWrittenError: the new one would have a mistake.
+    """
+    document: dict[str, Any] = {
+        "schema": SCHEMA,
+        "authority": "ca.pem",
+        "certificate": "coordinator.pem",
+        "key": "coordinator.key",
+    }
+    before: Mapping[str, str] = {}
+    if path.exists():
+        before, document = ClusterFile.load(path).nodes, read_cluster_file(path)
+    if (gone := before.keys() - nodes.keys()) and not force:
+        raise NodesLeftOutError(path=path, nodes=compress(gone))
+    # The order stays, since the choice of witnesses depends on it.
+    document["nodes"] = {name: nodes[name] for name in (*before, *nodes) if name in nodes}
+    for key, given in (("spares", spares), ("witnesses", witnesses)):
+        if given is not None:
+            document[key] = list(given)
+        elif isinstance(document.get(key), list):
+            document[key] = [name for name in document[key] if not (isinstance(name, str) and name in gone)]
+    if etcd:
+        members = {"prefix": "/cw-snapshot", **document.get("store", {}).get("etcd", {}), "endpoints": etcd}
+        document |= {"schema": STORE_SCHEMA, "store": {"etcd": members}}
+    data = json.dumps(document, indent=1).encode() + b"\n"
+    try:
+        if (written := ClusterFile.parse(data, path)).warnings:
+            raise ClusterFileError.listing(path, written.warnings)
+    except ClusterFileError as error:
+        raise ClusterFileNotWrittenError(path=path, evidence=error.evidence) from error
+    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    write_private(path.resolve(), data, durable=True)
+    return written

@@ -1,0 +1,109 @@
+"""Replacing a cluster's authority in three steps, between which the operator copies files to the nodes.
+
+A step that comes too early would cut this machine off from some nodes. So the second and the third first try
+a handshake with every agent and etcd member, with the credentials that the step will leave us with.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import grpc
+
+from cw_snapshot._certificates import KeyPair
+from cw_snapshot.coordinator.admin.setup.folder import CURRENT, NEXT, PREVIOUS, SetupFolder
+from cw_snapshot.coordinator.admin.setup.hosts import split_port
+from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile, EtcdConfig
+from cw_snapshot.coordinator.config.input_files import first_errors
+from cw_snapshot.coordinator.diagnostics import node_checkups
+from cw_snapshot.coordinator.protocol.tls import CertificateError, read_pem
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class RotationOrderError(CwError):
+    """It is not the time for this step: {why}. Nothing was changed.
+
+    Fix: run `cw-snapshot cluster rotate` with the step `{step}`.
+    """
+
+    code = "rotation-order"
+    exit_code = ExitCode.REFUSED
+
+
+class RotationEarlyError(CwError):
+    """This step would cut this machine off from hosts that {lack}. Nothing was changed.
+
+    Fix: copy their files to them, as the step before has printed. Restart etcd members and older agents. Add
+    --force to go on without hosts that are down; they need the new files before they return.
+    """
+
+    code = "rotation-early"
+    exit_code = ExitCode.REFUSED
+
+
+def begin(folder: SetupFolder, valid: timedelta) -> None:
+    """Create the next authority, and trust it beside the current one."""
+    if not folder.has(NEXT):
+        if folder.has(PREVIOUS):
+            raise RotationOrderError(why="the last rotation is not finished", step="finish")
+        folder.create_authority(NEXT, valid)
+    folder.publish_authorities()
+
+
+def switch(folder: SetupFolder, valid: timedelta, cluster_file: Path | None) -> None:
+    """Let the next authority sign, and give everybody a new key and certificate.
+
+    :param cluster_file: its hosts must accept the next authority; None to ask nobody.
+    """
+    if folder.has(NEXT):
+        if cluster_file:
+            trusted, ours = read_pem(folder.path / "ca.pem"), folder.authority(NEXT).coordinator()
+            _require_handshakes(folder, cluster_file, trusted, ours, "don't trust the new authority yet")
+        folder.promote_next()
+    elif not folder.has(PREVIOUS):
+        raise RotationOrderError(why="no rotation has begun", step="begin")
+    folder.issue(dict.fromkeys(folder.nodes(), ""), folder.etcd_members(), valid)
+
+
+def finish(folder: SetupFolder, cluster_file: Path | None) -> None:
+    """Stop trusting the previous authority.
+
+    :param cluster_file: its hosts must show a certificate of the new authority; None to ask nobody.
+    """
+    if folder.has(NEXT) or folder.outdated():
+        raise RotationOrderError(why="not all certificates are the new authority's", step="switch")
+    if cluster_file:
+        new, lack = folder.authority(CURRENT), "have no certificate of the new authority yet"
+        _require_handshakes(folder, cluster_file, new.certificate_pem, new.coordinator(), lack)
+    if folder.has(PREVIOUS):
+        folder.retire_previous()
+    folder.publish_authorities()
+
+
+def _require_handshakes(folder: SetupFolder, path: Path, trusted: bytes, ours: KeyPair, lack: str) -> None:
+    file = ClusterFile.load(path)
+    with suppress(CertificateError):  # ours has expired
+        node_checkups.certificates_of(Cluster.load(path))  # an agent that is asked reloads at once
+    hosts = {node: (node, address) for node, address in file.nodes.items()}
+    if (
+        isinstance(file.store, EtcdConfig)
+        and file.store.authority.resolve() == (folder.path / "ca.pem").resolve()
+    ):
+        hosts |= {f"etcd at {one}": (split_port(one)[0], one) for one in file.store.endpoints}
+    credentials = grpc.ssl_channel_credentials(trusted, ours.key_pem, ours.certificate_pem)
+    failed: dict[str, list[str]] = {}
+    evidence = []
+    for host, answer in node_checkups.describe_with(credentials, hosts).items():
+        if not isinstance(answer, NodeUnreachableError):
+            continue  # etcd's answer is that it has no such method
+        if host in file.nodes:
+            failed.setdefault(answer.fields["why"], []).append(host)
+        else:
+            evidence.append(f"{host}: {answer.fields['why']}")
+    evidence += [f"{compress(nodes)}: {why}" for why, nodes in failed.items()]
+    if evidence:
+        raise RotationEarlyError(lack=lack, evidence=first_errors(evidence))

@@ -1,0 +1,108 @@
+"""Asks all nodes how they and their jobs are, for the status page. Changes nothing. Imports gRPC."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from functools import partial
+
+from cw_snapshot.coordinator.admin.status.outages import JobSurvey, NodeCondition, NodeOverview
+from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.hook_states import readiness
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently, findings_of
+from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
+from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
+
+_CONDITIONS: dict[object, NodeCondition] = {
+    ProbeResult.LISTENS: NodeCondition.BAD_AGENT,
+    ProbeResult.REFUSES: NodeCondition.NO_AGENT,
+}
+
+
+def survey(
+    settings: Settings, jobs: Sequence[ClusterJob], *, store_usable: bool
+) -> Iterator[NodeOverview | JobSurvey | str]:
+    """Yield each node of the cluster, warnings, and what the nodes say of each job. Unlike `cw-snapshot ps`,
+    this does not commit or abort an interrupted migration that it finds.
+    """
+    if settings.cluster is None:
+        raise NoClusterError()
+    cluster = Cluster.load(settings.cluster)
+    listing = Membership.of(settings).listing()
+    nodes = _nodes(listing, cluster)
+    running = {job for node in nodes.values() for job in node.jobs}
+    for job in jobs:
+        for name in set(job.nodes) if job.id in running else ():
+            if name in nodes and not nodes[name].answers:
+                nodes[name].jobs.append(job.id)
+    yield from nodes.values()
+    yield from listing.problems if store_usable else ()  # the page says once that it is away
+    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
+        for asked in as_completed([pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]):
+            yield asked.result()
+    awake = [node.name for node in nodes.values() if node.answers]
+    yield from witness_warnings([job for job in jobs if job.id in running], cluster, awake)
+
+
+def _nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
+    answers, _ = describe_nodes_patiently("", cluster)
+    failed = [name for name, answer in answers.items() if isinstance(answer, CwError)]
+    probed = ask_all({name: partial(probe, cluster.address(name)) for name in failed})
+    nodes = {}
+    for listed in listing.nodes:
+        node = nodes[listed.node] = NodeOverview(listed.node, witness=listed.node in cluster.witnesses)
+        node.spare = listed.spare and not (listed.off or listed.held_by)
+        node.drained = listed.reason if listed.drained else ""
+        if not isinstance(answer := answers[node.name], CwError):
+            node.jobs = list(answer.running_jobs)
+        elif listed.off:
+            node.condition = NodeCondition.OFF
+        else:
+            node.condition = _CONDITIONS.get(probed[node.name], NodeCondition.SILENT)
+    return nodes
+
+
+def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobSurvey:
+    try:
+        return _job(job, cluster, nodes)
+    except Exception as error:  # a damaged record may have any shape
+        return JobSurvey(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
+
+
+def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobSurvey:
+    asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
+    with cluster.connect(list(asked.values())) as clients:
+        answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
+    trees = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+    found = JobSurvey(job.id, _state(list(trees.values())) if len(trees) == len(job.nodes) else "unknown")
+    found.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
+    found.running_findings = findings_of(job, trees)
+    found.lost_trees = [asked[tree] for tree, facts in trees.items() if facts.state == JobFacts.LOST]
+    found.finished = bool(trees) and all(
+        t.state == JobFacts.ENDED and not (t.exit_code or t.signal) for t in trees.values()
+    )
+    if found.state == "running" and wants_same_step(job.labels):
+        found.same_step = readiness(job, cluster).verdict
+    lost = [tree for tree, node in enumerate(job.nodes) if tree not in trees or node in found.lost_trees]
+    lease = job_leases.lease_status(job.id, cluster) if lost and job.lease else None
+    if lease and lease.incarnation == job.incarnation and lease.silent_for:
+        found.last_renewal = time.time() - max(lease.silent_for[tree] for tree in lost)
+    return found
+
+
+def _state(trees: Sequence[JobFacts]) -> str:
+    found = {tree.state for tree in trees}
+    if JobFacts.RUNNING in found:
+        return "running" if len(found) == 1 else "partial"
+    if found != {JobFacts.ENDED}:
+        return "lost"
+    return "failed" if any(tree.exit_code and not tree.signal for tree in trees) else "ended"

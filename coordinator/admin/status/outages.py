@@ -1,0 +1,151 @@
+"""Decides which jobs are down, what each waits for, and which command helps. Pure.
+
+Times are seconds since 1970.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum
+
+from cw_snapshot.coordinator.admin.status.risk import JobOverview, saved_at
+from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING
+from cw_snapshot.snapshot.findings import Finding
+
+
+class NodeCondition(Enum):
+    """How a node answers. Each value completes a sentence that begins with its name."""
+
+    OFF = "is off"
+    SILENT = "does not answer"
+    NO_AGENT = "is up, but its agent does not run"
+    BAD_AGENT = "is up, but its agent hangs or rejects us"
+    UP = "is up"
+
+
+_GONE = (NodeCondition.OFF, NodeCondition.SILENT)
+
+
+@dataclass(slots=True)
+class NodeOverview:
+    """What a node's agent, the cluster file and the store say about a node."""
+
+    name: str
+    condition: NodeCondition = NodeCondition.UP
+    jobs: list[str] = field(default_factory=list)
+    spare: bool = False
+    """Whether it may replace another node when it is idle."""
+    witness: bool = False
+    drained: str = ""
+    """Why jobs must leave it; empty if they need not."""
+
+    @property
+    def answers(self) -> bool:
+        return self.condition is NodeCondition.UP
+
+    @property
+    def is_gone(self) -> bool:
+        return self.condition in _GONE
+
+    @property
+    def is_free_spare(self) -> bool:
+        return self.spare and self.answers and not (self.jobs or self.drained)
+
+
+@dataclass(slots=True)
+class JobSurvey:
+    """What the nodes say of a job; see the fields of `JobOverview`."""
+
+    job: str
+    state: str
+    lost_trees: list[str] = field(default_factory=list)
+    finished: bool = False
+    """Whether all trees on the nodes that answer have exited with status 0."""
+    last_renewal: float | None = None
+    errors: list[str] = field(default_factory=list)
+    same_step: str = ""
+    running_findings: list[Finding] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class OutageReport:
+    """A job that is down, for the status page and `policy explain`."""
+
+    job: str
+    nodes: list[str]
+    """The nodes that it has lost."""
+    cause: str
+    since: float | None
+    """None if neither a runner nor a witness has timed it."""
+    redo: float | None
+    """Seconds of work between its newest good snapshot and `since`; None if either is unknown."""
+    waits_for: str = "you"
+    why: str = ""
+    command: str = ""
+    condition: str = ""
+    """What the operator must do or know before typing the command."""
+    by_policy: bool = False
+    """Whether it is a runner that waits."""
+
+
+def assess_outage(
+    job: JobOverview, nodes: Mapping[str, NodeOverview], *, runner: bool, store_usable: bool
+) -> OutageReport | None:
+    """Return the outage of a job that has lost nodes, or None. A node that only lacks its agent is not lost,
+    since jobs outlive agents, unless the job's policy waits for it.
+
+    :param runner: whether a policy runner is active. If not, what one has saved may be out of date.
+    """
+    known = job.outage if job.state != "running" else None
+    gone = [name for name in job.nodes if name in nodes and nodes[name].is_gone]
+    lost = [*dict.fromkeys([*gone, *job.lost_trees, *(known.nodes if known and runner else ())])]
+    if not (lost and job.should_run):
+        return None
+    since, saved = known.since if known else job.last_renewal, saved_at(job)
+    redo = None if since is None or saved is None else max(0.0, since - saved)
+    found = OutageReport(job.id, lost, _cause(lost, nodes), since, redo)
+    silent = [name for name in lost if name in nodes and not nodes[name].answers]
+    unproven = [name for name in silent if nodes[name].condition is not NodeCondition.OFF]
+    if not store_usable:
+        if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
+            return None  # our copy of its record is from before a recovery or migration
+        why = "Nothing is recovered while the store is away."
+        return replace(found, waits_for="the cluster's store", why=why, command="cw-snapshot doctor")
+    if known and runner and known.code != RECOVERING:
+        condition = _if_off(unproven or lost) if known.code in NO_PROOF else ""
+        if known.code in NO_SPARE:
+            condition = "Free a spare, and the policy goes on. Or put an idle node for NODE"
+        found = replace(found, waits_for=known.waits_for, why=known.message, by_policy=True)
+        return replace(found, command=known.command, condition=condition)
+    # A recovery without proof waits for a while before it is refused.
+    needs_proof = unproven if not job.lease else []
+    options = [word for name in needs_proof for word in ("--assume-dead", name)]
+    command = shlex.join(["cw-snapshot", "recover", job.id, *options])
+    found = replace(found, command=command, condition=_if_off(needs_proof))
+    if known and runner and needs_proof:
+        return replace(found, waits_for=f"proof that {_subject(needs_proof)} dead", by_policy=True)
+    if known and runner:
+        return replace(found, waits_for=known.waits_for, command="", by_policy=True)
+    if busy := next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None):
+        return replace(found, waits_for="its recovery", command=f"cw-snapshot wait {busy.id}", condition="")
+    return replace(found, why="No policy has taken it up." if runner else "No policy runner is running.")
+
+
+def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> str:
+    def what(name: str) -> str:
+        node = nodes.get(name)
+        return "has lost its part of the job" if node is None or node.answers else node.condition.value
+
+    more = f"; {len(lost) - 3} more nodes are lost" if len(lost) > 3 else ""
+    return "; ".join(f"{name} {what(name)}" for name in lost[:3]) + more
+
+
+def _subject(nodes: Sequence[str]) -> str:
+    """Return node names as the subject of a sentence, with "is" or "are"."""
+    return f"{', '.join(nodes)} {'is' if len(nodes) == 1 else 'are'}"
+
+
+def _if_off(nodes: Sequence[str]) -> str:
+    return f"Only when you know that {_subject(nodes)} off, or the job may run twice" if nodes else ""

@@ -1,0 +1,416 @@
+"""Collects the data of the status page, without secrets. What can't be read is listed; the rest is still
+shown.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.admin.status import remote_status
+from cw_snapshot.coordinator.admin.status.outages import JobSurvey, NodeOverview, OutageReport, assess_outage
+from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
+from cw_snapshot.coordinator.admin.status.risk import (
+    JobOverview,
+    Risk,
+    RiskLevel,
+    TimelineEvent,
+    assess_risk,
+    by_urgency,
+)
+from cw_snapshot.coordinator.config.open_repository import repository_name
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on, read_verdict
+from cw_snapshot.coordinator.host.redaction import Redactor
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.jobs.documents import (
+    LocalPolicyState,
+    PolicyStateStorage,
+    cluster_documents,
+)
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
+from cw_snapshot.coordinator.policy.runner import runner_is_active
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.state import operation_records as records
+from cw_snapshot.coordinator.state.directory import StateDamagedError, read_json
+from cw_snapshot.coordinator.state.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords, unimported_warning
+from cw_snapshot.coordinator.state.jobs.local import InvalidNameError, JobRecord
+from cw_snapshot.coordinator.state.leader import current_leader
+from cw_snapshot.coordinator.state.operations.shared import SharedOperations
+from cw_snapshot.coordinator.state.owners import owner_of
+from cw_snapshot.coordinator.state.store.interface import StoreHealth
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.storage.catalog.kinds import EntryKind
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict
+
+
+@dataclass(frozen=True, slots=True)
+class StatusOverview:
+    """The state of all jobs at one moment, for the status page."""
+
+    host: str
+    repository: str
+    at: float
+    """When the overview was made, in seconds since 1970."""
+    runner: bool
+    """Whether a policy runner is active."""
+    jobs: list[Risk]
+    """Each job with the assessment of what a failure would cost it, most urgent first."""
+    unread: list[str]
+    """A message for each record, node or snapshot that could not be read."""
+    prune_failure: str = ""
+    outages: list[OutageReport] = field(default_factory=list)
+    """The jobs that are down, the longest first."""
+    nodes: list[NodeOverview] = field(default_factory=list)
+    store: StoreHealth | None = None
+    """None if the cluster has no shared store."""
+    warnings: list[str] = field(default_factory=list)
+    """What endangers the cluster's jobs, each with its fix."""
+    series: dict[str, list[TimelineEvent]] = field(default_factory=dict)
+    """By name, the recent checkpoints or versions of weights, oldest first. They are no job's."""
+    network: NetworkVerdict | None = None
+    """None unless probes are always on."""
+
+
+def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
+    """Read the state directory, the cluster's store, the nodes and the repository. Forks: the caller must
+    have no threads, and must not have used the store.
+
+    :param limit: how long to wait for each of the last three.
+    :param snapshots: False leaves out the repository and the network's probes.
+    """
+    reader = _OverviewReader(settings, limit).with_records()
+    reader.ask_nodes()
+    if snapshots:
+        reader.ask_repository()
+        reader.ask_probes()  # last: its answer loads numpy, which starts threads
+    return reader.assess()
+
+
+def _seconds(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+class _OverviewReader:
+    """Collects the facts. It holds only data, so that a child process can return it."""
+
+    def __init__(self, settings: Settings, limit: timedelta) -> None:
+        self._settings, self._limit = settings, limit
+        self._jobs: dict[str, JobOverview] = {}
+        self._on_nodes: list[ClusterJob] = []
+        self._owners: dict[str, str] = {}
+        self._begun: dict[str, float] = {}
+        """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
+        later, because that is written after the upload.
+        """
+        self._unread: list[str] = []
+        self._redactor = Redactor()
+        self._pruning = ""
+        self._health: StoreHealth | None = None
+        self._runner = self._leader = runner_is_active(settings.state_dir)
+        """Whether a runner serves this machine's own jobs, and whether one serves those of `_led`."""
+        self._led: set[str] = set()
+        self._nodes: dict[str, NodeOverview] = {}
+        self._warnings: list[str] = []
+        self._series: dict[str, list[TimelineEvent]] = {}
+        self._probing = False
+        self._network: NetworkVerdict | None = None
+
+    def with_records(self) -> _OverviewReader:
+        """Return a reader that has read the records of jobs, operations and policies. A shared store is read
+        in a child process: its client's threads would not survive the later forks.
+        """
+        try:
+            if not open_store(self._settings).shared:
+                return self._read_records()
+            found, why = remote_status.collect_with_timeout(self._limit, lambda: iter([self._read_records()]))
+            if found:
+                return found[0]
+            self._health = StoreHealth(False, why)
+        except CwError as error:
+            self._unread.append(f"cluster: {remote_status.describe_error(error)}")
+        self._settings, settings = replace(self._settings, cluster=None), self._settings
+        self._read_records(on_nodes=False)
+        self._settings = settings
+        return self
+
+    def _read_records(self, *, on_nodes: bool = True) -> _OverviewReader:
+        settings, shared = self._settings, open_store(self._settings)
+        self._health = shared.health() if shared.shared else None
+        store, own = JobRecords.of(settings), LocalPolicyState(settings.state_dir)
+        documents = cluster_documents(settings) if self._store_usable else None
+        if shared.shared:
+            self._leader = False
+            self._warnings += filter(None, [unimported_warning(settings.state_dir)])
+            with self._noting_errors("the leading policy runner"):
+                self._leader = bool(documents and current_leader(shared))
+        self._read_operations()
+        names, active = {*store.index.jobs(), *store.index.recent(), *filter(None, self._jobs)}, set[str]()
+        with self._noting_errors("jobs on nodes"):
+            active = {job.id for job in store.cluster.active()} if on_nodes else active
+            names |= active | set(store.cluster.recent() if on_nodes else ())
+        for name in sorted(name for name in names if self._knows(store, name, on_nodes=on_nodes)):
+            job = self._job(name)
+            with self._noting_errors(f"job {name}"):
+                self._record(store, job, active=name in active)
+            with self._noting_errors(f"policy history of {name}"):
+                if source := documents if name in self._led else own:
+                    self._policy_state(job, source)
+        with self._noting_errors("network probes"):
+            self._probing = self._store_usable and is_always_on(settings)
+        with self._noting_errors("history of prunes"):
+            self._pruning = read_stats(documents or own, REPOSITORY).message
+        return self
+
+    @property
+    def _store_usable(self) -> bool:
+        return self._health is None or self._health.usable
+
+    def _policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
+        job.stats = read_stats(documents, job.id)
+        self._begun.setdefault(job.stats.newest, float(job.stats.newest_at))
+        job.obstacles = job.stats.obstacles if job.may_run else []
+        if any(job.id == record.id and not record.stop_asked for record in self._on_nodes):
+            state = HealingStateStore(documents, boot_id()).load(job.id, Instant.now())
+            job.obstacles = [*job.obstacles, *state.obstacles]
+            if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
+                job.outage = state.outage
+
+    def assess(self) -> StatusOverview:
+        now, risks, outages = time.time(), [], []
+        for job in self._jobs.values():
+            risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
+            with self._noting_errors(f"job {job.id}"):
+                runner = self._leader if job.id in self._led else self._runner
+                if outage := assess_outage(job, self._nodes, runner=runner, store_usable=self._store_usable):
+                    job.state = "down"
+                    outages.append(outage)
+                risk = assess_risk(job, now, runner=runner)
+                if job.id in self._led and not self._store_usable:  # its schedule is there
+                    reasons = [
+                        reason.replace("no schedule", "its policy is unknown") for reason in risk.reasons
+                    ]
+                    risk = replace(risk, reasons=reasons)
+            risks.append(risk)
+        risks.sort(key=by_urgency)
+        outages.sort(key=lambda outage: (outage.since or now, outage.job))
+        where, nodes = repository_name(self._settings) or "", list(self._nodes.values())
+        texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
+        texts += [entry.text for entries in self._series.values() for entry in entries]
+        clean = self._redact(where, self._pruning, *self._unread, *texts)
+        return StatusOverview(
+            records.host(),
+            clean[where],
+            now,
+            self._runner or self._leader,
+            risks,
+            [*dict.fromkeys(clean[text] for text in self._unread)],
+            clean[self._pruning],
+            [replace(outage, why=clean[outage.why]) for outage in outages],
+            [replace(node, drained=clean[node.drained]) for node in nodes],
+            self._health,
+            self._warnings,
+            {
+                name: [replace(entry, text=clean[entry.text]) for entry in entries]
+                for name, entries in sorted(self._series.items())
+            },
+            self._network,
+        )
+
+    @contextmanager
+    def _noting_errors(self, what: str) -> Iterator[None]:
+        """Catch any exception in the `with` block, list it on the status page as something that could not be
+        read, and continue. A damaged record can raise anything.
+        """
+        try:
+            yield
+        except Exception as error:
+            self._unread.append(f"{what}: {remote_status.describe_error(error)}")
+
+    def _knows(self, store: JobRecords, name: str, *, on_nodes: bool) -> bool:
+        try:
+            return store.knows(name) or (on_nodes and store.cluster.find(name) is not None)
+        except InvalidNameError:
+            return False
+        except StateDamagedError:
+            return True
+        except (CwError, OSError) as error:
+            self._unread.append(f"job {name}: {remote_status.describe_error(error)}")
+            return False
+
+    def _job(self, name: str) -> JobOverview:
+        return self._jobs.setdefault(name, JobOverview(name))
+
+    def _record(self, store: JobRecords, job: JobOverview, *, active: bool) -> None:
+        job.state = "unknown"
+        record: ClusterJob | JobRecord | None = store.on_nodes(job.id)
+        if isinstance(record, ClusterJob):
+            job.nodes = [*dict.fromkeys(map(str, record.nodes))]
+            job.lease = float(record.lease)
+            if not owner_of(record).startswith("kubernetes:"):  # pods are not recovered by us
+                self._led.add(job.id)
+                job.should_run = active and not (record.stopped or record.stop_asked)
+            migration = store.cluster.open_migration(job.id)
+            if record.stopped:
+                job.state = "ended"
+            elif migration is None or migration.verdict:
+                self._on_nodes.append(record)
+            elif any(op.runs and op.id == migration.operation for op in job.operations):
+                job.state = "moving"
+            else:
+                self._unread.append(f"job {job.id}: a migration is unfinished; `cw-snapshot settle {job.id}`")
+        else:
+            view = store.find(job.id)
+            record, failed = view.record, view.exit_code and not view.signal
+            job.state = "running" if view.runs else "failed" if failed else view.state.value
+            if view.runs:
+                found = running_findings.of_tree(view.record)
+                job.running_findings = running_findings.since_start(found, record.start_findings)
+            with suppress(OSError):
+                job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
+        job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
+        job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)
+        job.command = shlex.join(self._redactor.arguments(record.command))
+        job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
+        job.findings = start_findings.from_record(record.start_findings)
+
+    def _read_operations(self) -> None:
+        found: dict[str, Mapping[str, Any]] = {}
+        with self._noting_errors("operations of other machines"):
+            if self._store_usable and (shared := SharedOperations.of(self._settings)):
+                found |= sorted(shared.all().items(), key=lambda item: item[1]["written"])
+        for folder in records.operations_by_age(self._settings.state_dir):
+            with self._noting_errors(f"operation {folder.name}"):
+                # Without a record it is just starting, or was just deleted.
+                if not records.is_node_part(folder.name) and read_json(folder / records.RECORD) is not None:
+                    found[folder.name] = records.summary(folder) | {"id": folder.name}
+        for operation in sorted(fold_restores(list(found.values())), key=lambda one: str(one["id"])[:16]):
+            with self._noting_errors(f"operation {operation['id']}"):
+                self._operation(operation)
+
+    def _operation(self, record: Mapping[str, Any]) -> None:
+        event = TimelineEvent(
+            record["id"], str(record["kind"]), _seconds(record["begun"]), record["standing"]
+        )
+        if record["pause_seconds"]:
+            event.pause = float(record["pause_seconds"])
+        if event.kind == "take" and record["snapshot"]:
+            self._begun[record["snapshot"]] = event.at
+        if event.runs:
+            nodes = record["progress"].values()
+            event.text = str(record["phase"])
+            event.done, event.seen = (sum(int(n[k]) for n in nodes) for k in ("done_bytes", "total_bytes"))
+        elif event.outcome == records.DIED:
+            event.text = "Its command died. `cw-snapshot doctor` shows what it left behind."
+        elif event.failed:
+            fix = record.get("fix")
+            lines = [record.get("message"), *record.get("evidence", [])[:3], fix and f"Fix: {fix}"]
+            event.text = "\n".join(" ".join(line.split()) for line in lines if line)
+        elif event.kind == "migrate":
+            event.text = ", ".join(f"{source} → {target}" for source, target in record["moves"].items())
+            event.seen, event.stored = (int(record["migration"][k] or 0) for k in ("bytes", "wire_bytes"))
+        elif event.kind == "restore":
+            event.text = f"from {record['snapshot']}"
+        elif event.kind == "recover":
+            event.text = recovery_text(record).replace("->", "→")
+        self._job(str(record["job"])).operations.append(event)
+
+    def ask_nodes(self) -> None:
+        def survey() -> Iterator[NodeOverview | JobSurvey | str]:
+            from cw_snapshot.coordinator.admin.status import cluster_status  # it imports gRPC
+
+            return cluster_status.survey(self._settings, self._on_nodes, store_usable=self._store_usable)
+
+        if not (self._on_nodes or self._settings.cluster):
+            return
+        found, why = remote_status.collect_with_timeout(self._limit, survey)
+        for one in found:
+            if isinstance(one, str):
+                self._warnings.append(one)
+            elif isinstance(one, NodeOverview):
+                self._nodes[one.name] = one
+            else:
+                job = self._jobs[one.job]
+                job.state, job.lost_trees, job.last_renewal = one.state, one.lost_trees, one.last_renewal
+                job.should_run = (job.should_run or bool(job.outage)) and not one.finished
+                job.same_step = one.same_step
+                at_start = running_findings.to_json(job.findings)
+                job.running_findings = running_findings.since_start(one.running_findings, at_start)
+                self._unread += one.errors
+        if why:
+            self._unread.insert(0, f"nodes: {why}")
+
+    def ask_repository(self) -> None:
+        running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run}
+        found, why = remote_status.collect_with_timeout(
+            self._limit, lambda: remote_status.recent_snapshots(self._settings, running, self._owners)
+        )
+        if why:
+            self._unread.insert(0, f"repository: {why}")
+        else:
+            for job in self._jobs.values():
+                job.snapshots = []
+        for name, entries, errors in found:
+            self._unread += errors
+            snapshots = [entry for entry in entries if entry.kind == EntryKind.SNAPSHOT]
+            if others := [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]:
+                self._series[name] = others
+                if all(entry.outcome == "damaged" for entry in snapshots):  # their kind is unknown
+                    continue
+            self._job(name).snapshots = snapshots
+            for snapshot in snapshots:
+                snapshot.at = self._begun.get(snapshot.id, snapshot.at)
+
+    def ask_probes(self) -> None:
+        if self._probing:
+            found, why = remote_status.collect_with_timeout(
+                self._limit, lambda: iter([read_verdict(self._settings)])
+            )
+            self._network = found[0] if found else None
+            self._unread += [f"network probes: {why}"] * bool(why)
+
+    def _redact(self, *others: str) -> dict[str, str]:
+        """Hide secrets in the commands, labels and messages of all jobs, in place, and return what becomes
+        of the extra texts `others`. A secret found in one text, or in our environment, is hidden in all.
+        """
+        redactor, jobs = self._redactor, self._jobs.values()
+        redactor.learn(os.environ)
+        texts = set(others)
+        for job in jobs:
+            texts.update((job.command, job.labels, job.same_step), job.stats.failing.values())
+            texts.update(op.text for op in job.operations)
+            texts.update(obstacle.message for obstacle in job.obstacles)
+            texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
+        hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
+        clean = dict(zip(texts, hidden, strict=True))
+        for job in jobs:
+            job.command, job.labels, job.same_step = (
+                clean[job.command],
+                clean[job.labels],
+                clean[job.same_step],
+            )
+            job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
+            job.running_findings = [
+                replace(one, evidence=clean[one.evidence]) for one in job.running_findings
+            ]
+            job.obstacles = [replace(one, message=clean[one.message]) for one in job.obstacles]
+            job.stats.failing = {
+                # A hook's command line and output may hold anything.
+                task: "a hook failed; see the runner's log" if why.startswith("hook ") else clean[why]
+                for task, why in job.stats.failing.items()
+            }
+            for op in job.operations:
+                op.text = clean[op.text]
+        return clean

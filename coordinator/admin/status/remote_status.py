@@ -1,0 +1,138 @@
+"""Asking the repository about many jobs, and asking anything within a time limit. Changes nothing."""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from typing import TypeVar
+
+from cw_snapshot.coordinator.admin.status.risk import TimelineEvent
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
+from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
+from cw_snapshot.storage.catalog.owners import owner_of_commit
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+RECENT = 20
+"""How many snapshots of each job to read. Each costs one request to the store."""
+_REQUESTS, _FEWEST = 4000, 3
+"""The number of requests to the store that the status page aims to stay near, by reading fewer snapshots of
+each job if there are many jobs; and the fewest that it reads of each.
+"""
+JOBS_AT_ONCE = 16
+
+T = TypeVar("T")
+
+
+def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
+    """Collect what a generator yields until the time limit. Return those items, and why the rest did not
+    arrive ("" if all did).
+
+    It runs in a forked child, because a thread that hangs on a store or a mount can't be ended. The caller
+    must have no threads.
+    """
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe(duplex=False)
+
+    def send() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        ours.close()
+        try:
+            for item in items():
+                theirs.send([item])
+            theirs.send("")
+        except Exception as error:
+            theirs.send(describe_error(error))
+
+    child, found = context.Process(target=send), list[T]()
+    deadline = time.monotonic() + limit.total_seconds()
+    child.start()
+    theirs.close()
+    try:
+        while (left := deadline - time.monotonic()) > 0:
+            if ours.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
+                if isinstance(got := ours.recv(), str):
+                    return found, got
+                found += got
+        return found, f"no complete answer within {limit.total_seconds():g} s"
+    except EOFError:
+        return found, "the process that read it died"
+    finally:
+        child.kill()
+        child.join()
+        ours.close()
+
+
+def describe_error(error: Exception) -> str:
+    """Format an error for the status page. A `CwError` includes its fix."""
+    return str(error) if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+
+
+def recent_snapshots(
+    settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
+) -> Iterator[tuple[str, list[TimelineEvent], list[str]]]:
+    """Yield each job's id, its recent snapshots in order, and the errors of those that can't be read. The
+    same for each name of checkpoints or weights; an event's `kind` tells them apart.
+
+    :param running: the jobs to read first, each with the snapshot it was restored from.
+    :param owners: the owner of each job that has a record here. Other owners' snapshots are left out.
+    """
+    repository = open_repository(settings)
+    refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
+    for ref in repository.list_snapshots():
+        refs[ref.job].append(ref)
+    bad = bad_snapshots(repository)
+    depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
+
+    def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:
+        wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
+        wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
+        commits, damaged = [], {}
+        for ref in sorted(wanted):
+            try:
+                commits.append(repository.read_commit(ref))
+            except SnapshotNotFoundError:  # retention was faster
+                continue
+            except IntegrityError as error:
+                damaged[ref] = error.message
+        own = [c for c in commits if job not in owners or owner_of_commit(c) == owners[job]]
+        if len(own) < len(commits) and depth < len(refs[job]):  # its own may be older
+            return read(job, len(refs[job]))
+        events = [
+            _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
+            for c in in_order(
+                [*own, *(placeholder_commit(ref, commits) for ref in damaged)], datetime.now(UTC)
+            )
+        ]
+        return job, events, list(damaged.values())
+
+    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
+        yield from pool.map(read, refs)
+
+
+def _event(commit: Commit, outcome: str) -> TimelineEvent:
+    if (kind := kind_of(commit)) is not EntryKind.SNAPSHOT:
+        summary = tensor_summary(commit)
+        event = TimelineEvent(commit.snapshot, kind.value, commit.created.timestamp(), outcome)
+        event.text = str(summary.get("label") or "")
+        event.seen, event.stored = int(summary.get("tensor_bytes", 0)), int(summary.get("stored_bytes", 0))
+        return event
+    taken = summary_of(commit).get("take") or {}
+    pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
+    event = TimelineEvent(
+        commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""
+    )
+    event.incarnation, event.pause = commit.incarnation, None if pause is None else float(pause)
+    if pages:
+        event.seen, event.stored = int(pages.get("seen_bytes", 0)), int(pages.get("stored_bytes", 0))
+    return event

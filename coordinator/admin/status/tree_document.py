@@ -1,0 +1,67 @@
+"""The JSON description of a snapshot's trees, for `show --json` and bug reports."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
+from cw_snapshot.coordinator.host.redaction import Redactor
+from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.manifest import ZERO, ManifestStream
+from cw_snapshot.storage.read.reader import TreeReader
+
+_PAGE = 4096
+
+
+def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | None) -> dict[str, Any]:
+    """Describe every tree of a snapshot. The key is the node's name, plus the tree's number if a node had
+    several.
+    """
+    names = participant_names([node.node for node in commit.nodes])
+    return {
+        name: tree_document(open_tree(repository, node.ref), redactor)
+        for name, node in zip(names, commit.nodes, strict=True)
+    }
+
+
+def memory_of(stream: ManifestStream | None) -> dict[str, int]:
+    """Return how many bytes of a process's memory in a snapshot are data pages, and how many are
+    zero pages.
+    """
+    if stream is None:
+        return {"data_bytes": 0, "zero_bytes": 0}
+    pages = stream.extents["pages"].astype(np.int64)
+    zero = int(pages[stream.extents["chunk"] == ZERO].sum())
+    return {"data_bytes": (int(pages.sum()) - zero) * _PAGE, "zero_bytes": zero * _PAGE}
+
+
+def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, Any]:
+    """Describe one tree: its platform, processes, files and sockets.
+
+    :param redactor: hides what looks secret in environments and command lines; None shows all.
+    """
+    metadata = reader.metadata
+    processes = []
+    for process in metadata["processes"]:
+        shown = dict(process)
+        if redactor is not None:
+            shown["environment"] = redactor.environment(process.get("environment", []))
+            shown["cmdline"] = redactor.arguments(process.get("cmdline", []))
+        processes.append({**shown, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
+    if redactor is not None:  # a secret may also stand where nothing names it
+        texts = redactor.hide_known_secrets([[shown["environment"], shown["cmdline"]] for shown in processes])
+        for shown, hidden in zip(processes, texts, strict=True):
+            shown["environment"], shown["cmdline"] = hidden
+    return {
+        "platform": metadata["platform"],
+        "processes": processes,
+        "files": metadata["files"],
+        **({"changes": metadata["changes"]} if "changes" in metadata else {}),
+        "directories": metadata["directories"],
+        "sockets": metadata["sockets"],
+        "stdio": metadata["stdio"],
+    }

@@ -1,0 +1,57 @@
+"""Reads what policy runners have saved about the jobs that they can't heal, for `status`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.policy.jobs.documents import (
+    HEALING,
+    SCHEDULES,
+    LocalPolicyState,
+    PolicyStateStorage,
+    cluster_documents,
+)
+from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
+from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.errors import CwError
+
+_FOR_ROOT = "only root sees the details, which may name other users' jobs"
+
+
+def unhealed_jobs(
+    settings: Settings, records: JobRecords, only: str | None, warn: Callable[[str], None], *, on_nodes: bool
+) -> Iterator[tuple[str, Obstacle]]:
+    """Yield each obstacle of the jobs that may be running, with the job's id.
+
+    :param records: those that the caller may see.
+    :param only: the id of the one job to look at.
+    :param on_nodes: whether to include the jobs on a cluster's nodes.
+    """
+    own = [view.record.id for view in records.all_running()]
+    local = LocalPolicyState(settings.state_dir)
+    for job in own:
+        if only in (None, job):
+            yield from _saved(local, SCHEDULES, "story", job)
+    if only in own or not on_nodes:  # a job of this machine needs no store
+        return
+    try:
+        documents = cluster_documents(settings)
+        for record in records.cluster.active():
+            if only in (None, record.id) and not record.stop_asked:
+                if record.id not in own:  # pods are taken by the runner on their first node
+                    yield from _saved(local, SCHEDULES, "story", record.id)
+                for job, obstacle in _saved(documents, HEALING, "chart", record.id):
+                    yield job, obstacle if ordinary_uid() is None else replace(obstacle, message=_FOR_ROOT)
+    except CwError as error:
+        warn(f"jobs on several nodes that can't be healed are not shown. {error.message}")
+
+
+def _saved(documents: PolicyStateStorage, folder: str, part: str, job: str) -> list[tuple[str, Obstacle]]:
+    with suppress(StateDamagedError, LookupError, TypeError):  # no runner of this release has written it
+        return [(job, Obstacle(**one)) for one in documents.read(folder, job)[part]["obstacles"]]
+    return []

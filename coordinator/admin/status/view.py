@@ -1,0 +1,117 @@
+"""A snapshot prepared for comparison: processes with their commands, mappings and pages."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
+from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.memory import image_layout as imaged_memory
+from cw_snapshot.snapshot.memory.image_layout import DumpedMapping
+from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.read import page_diff
+from cw_snapshot.storage.read.page_diff import PageSpans
+from cw_snapshot.storage.read.reader import TreeReader
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessView:
+    """A process of a snapshot."""
+
+    pid: int
+    command: tuple[str, ...]
+    environment: tuple[str, ...]
+    mappings: tuple[DumpedMapping, ...]
+    pages: PageSpans
+    """All private memory of the process, including pages that it shares copy-on-write with related
+    processes.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class FileView:
+    """A file that the job had open or mapped."""
+
+    path: str
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class TreeView:
+    """One tree of a snapshot, prepared for comparison."""
+
+    node: str
+    processes: tuple[ProcessView, ...]
+    files: tuple[FileView, ...]
+    streams: tuple[PageSpans, ...]
+    """By the name of each thing that the tree's manifest lists (a process's memory, a criu image, a stored
+    file): its page ranges and the chunks that hold them.
+    """
+
+
+def load_views(
+    repository: Repository, first: Commit, second: Commit, *, threads: int
+) -> tuple[list[TreeView], list[TreeView]]:
+    """Load the trees of two snapshots for comparison. Each distinct chunk gets a number, the same in both
+    snapshots, so that memory can be compared by these numbers. Only small criu images are fetched, and no
+    pages.
+    """
+    commits = (first, second)
+    for commit in commits:
+        require_kind(commit, EntryKind.SNAPSHOT)
+    readers = [[open_tree(repository, node.ref) for node in commit.nodes] for commit in commits]
+    numbers = iter(page_diff.number_chunks([reader.chunks for own in readers for reader in own]))
+    views = [
+        [
+            _view(reader, name, next(numbers), threads)
+            for reader, name in zip(own, participant_names([node.node for node in commit.nodes]), strict=True)
+        ]
+        for own, commit in zip(readers, commits, strict=True)
+    ]
+    return views[0], views[1]
+
+
+def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: int) -> TreeView:
+    streams = {name: page_diff.spans(stream.extents, numbers) for name, stream in reader.streams.items()}
+    files = reader.metadata["files"]
+    paths = {file["id"]: file["path"] for file in files}
+    with tempfile.TemporaryDirectory(prefix="cw-diff-") as made:
+        folder = Path(made)
+        _unpack(reader, folder, threads)
+        processes = tuple(
+            ProcessView(
+                pid=process["pid"],
+                command=tuple(process.get("cmdline") or [process.get("comm", "?")]),
+                environment=tuple(process.get("environment", [])),
+                mappings=tuple(imaged_memory.mappings(folder, process["pid"], paths)),
+                pages=_pages(folder, process["pid"], streams),
+            )
+            for process in reader.metadata["processes"]
+            if f"image/mm-{process['pid']}.img" in streams  # a zombie has none
+        )
+    different = dict.fromkeys(FileView(file["path"], file["size"]) for file in files)
+    return TreeView(node, processes, tuple(different), tuple(streams.values()))
+
+
+def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
+    """Write those of a tree's stored images that describe its memory layout into `folder`."""
+    names = [name for name in reader.streams if imaged_memory.is_needed(name)]
+    (folder / family_images.FOLDER).mkdir()
+    for name, data in reader.read_files(names, threads=threads).items():
+        kind, _, file = name.partition("/")
+        place = folder / kind if kind == family_images.FOLDER else folder
+        (place / Path(file).name).write_bytes(data)
+
+
+def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpans:
+    parts = [streams[name] for name in (f"pages/{pid}",) if name in streams]
+    if share := imaged_memory.family_share(folder, pid):
+        stored = streams[f"{family_images.FOLDER}/{share.pages}"]
+        parts.append(page_diff.restrict(page_diff.relocate(stored, share.places), share.own))
+    return page_diff.merge_spans(parts)

@@ -1,0 +1,214 @@
+"""Ask the agents which snapshots their caches hold, and have them add to one."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
+from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
+from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    CacheAnswer,
+    CacheEntryJson,
+    CacheFill,
+    CacheLook,
+    CachePinning,
+    CachePut,
+    CacheQuestion,
+)
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.pages import Bytes
+
+SHORT_TIMEOUT = timedelta(seconds=3)
+"""The timeout for asking nodes that may be dead."""
+
+
+def ask_caches(
+    cluster: Cluster, questions: Mapping[str, CacheQuestion], limit: timedelta
+) -> dict[str, CacheAnswer | CwError]:
+    """Send each node's agent the request about its snapshot cache that `questions` has for that node, in
+    parallel. Return the answer or error by node. If a signal interrupts us, the calls are cancelled at once.
+    """
+
+    def one(node: str) -> CacheAnswer | CwError:
+        try:
+            return clients[node].ask(topics.CACHE, questions[node], limit)
+        except CwError as error:
+            return error
+
+    # Closing the channels cancels the calls, so it comes before the pool waits for its threads.
+    # All at once, because a node may copy for minutes.
+    with ThreadPoolExecutor(len(questions) or 1) as pool, cluster.connect(list(questions)) as clients:
+        return dict(zip(questions, pool.map(one, questions), strict=True))
+
+
+@dataclass(frozen=True, slots=True)
+class EntryOnNodes:
+    """The entry of one take in the nodes' caches. Its methods raise the first error of any node."""
+
+    cluster: Cluster
+    job: str
+    name: str
+    store: str
+    """The repository's path or URL."""
+
+    def put(self, node: str, name: str, data: Bytes) -> None:
+        """Add one object to the entry on `node`."""
+        text = b64encode(data).decode()
+        self._ask({node: CachePut(step="put", job=self.job, shelf=self.name, name=name, data=text)})
+
+    def fill(self, wanted: Mapping[str, CacheLocations]) -> None:
+        """Have each node fetch those of its wanted objects that it lacks."""
+        self._ask(
+            {
+                node: CacheFill(
+                    step="fill", job=self.job, shelf=self.name, store=self.store, where=where.to_json()
+                )
+                for node, where in wanted.items()
+            }
+        )
+
+    def pin(
+        self, pins: Mapping[str, CachePin], pending: Commit, names: Mapping[str, Collection[str]]
+    ) -> None:
+        """Have each node store its pin, if it has the pin's shares and its objects in `names`."""
+        with_trees = {tree.node for tree in pending.nodes}
+        self._ask(
+            {
+                node: CachePinning(
+                    step="pin",
+                    job=self.job,
+                    shelf=self.name,
+                    pin=pin.to_json(),
+                    names=list(names.get(node, ())),
+                    partner=node not in with_trees,
+                )
+                for node, pin in pins.items()
+            }
+        )
+
+    def _ask(self, questions: Mapping[str, CacheQuestion]) -> None:
+        answers_of(ask_caches(self.cluster, questions, deadlines.PAGES))
+
+
+@dataclass(slots=True)
+class PinnedSnapshot:
+    """A snapshot that is pinned, and so protected from eviction, in the cache of at least one node."""
+
+    pin: CachePin
+    """The pin of one of the nodes; one with the commit, if any has that."""
+    entry: str
+    """The name of the folder that holds this snapshot in the nodes' caches."""
+    nodes: list[str] = field(default_factory=list)
+    flags: set[str] = field(default_factory=set)
+    busy: bool = False
+    """True while the take that makes this snapshot still runs."""
+    shares: dict[int, HeldShare] = field(default_factory=dict)
+    """By the number of their tree."""
+
+    @property
+    def lost_trees(self) -> list[int]:
+        """The numbers of the trees whose share is complete on none of `nodes`."""
+        complete = {tree for tree, share in self.shares.items() if share.complete}
+        return [tree for tree in range(self.pin.trees) if tree not in complete]
+
+
+class CacheInventory:
+    """What some nodes have cached of a job, or of all jobs.
+
+    :param names: ask for the names of all objects, not only for those of snapshots that have no shares.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        nodes: Iterable[str],
+        job: str | None,
+        limit: timedelta,
+        *,
+        names: bool = False,
+    ) -> None:
+        self._job = job or ""
+        self.limits: dict[str, int] = {}
+        """The size of each node's cache in bytes. Nodes without a cache are left out."""
+        self.errors: dict[str, CwError] = {}
+        self.pinned: dict[str, PinnedSnapshot] = {}
+        """The snapshots that at least one node's cache has marked complete (pinned), by the name of their
+        cache folder.
+        """
+        self.unpinned: set[str] = set()
+        """The takes' cache folders for which no node has a readable pin file, the file that marks a cached
+        snapshot complete.
+        """
+        self.damaged: set[str] = set()
+        """The takes' cache folders whose pin file, which describes the cached snapshot, exists but can be
+        read on no node.
+        """
+        self.having: dict[tuple[str, int], list[str]] = {}
+        """The nodes whose caches hold each pack, index or manifest. The key is the object's name and its size
+        in bytes.
+        """
+        self.peers: dict[str, tuple[str, int, str]] = {}
+        """How to reach each node's cache; see `CacheLocations`."""
+        self.older_agents: set[str] = set()
+        """The nodes whose agents know no shares."""
+        question = CacheLook(step="look", job=job, brief=not names)
+        questions = {node: question for node in nodes if node in cluster.nodes}
+        for node, answer in ask_caches(cluster, questions, limit).items():
+            if isinstance(answer, CwError):
+                self.errors[node] = answer
+            elif answer:
+                host = cluster.address(node).rpartition(":")[0].strip("[]")
+                self.limits[node], self.peers[node] = answer["limit"], (host, answer["port"], answer["key"])
+                if not answer.get("knows_shares"):
+                    self.older_agents.add(node)
+                for entry in answer["shelves"]:
+                    self._add(node, entry)
+        self.unpinned -= self.pinned.keys()
+        self.damaged -= self.pinned.keys()
+
+    def _add(self, node: str, entry: CacheEntryJson) -> None:
+        for one in entry["objects"].items():
+            if node not in self.having.setdefault(one, []):
+                self.having[one].append(node)
+        if pin := CachePin.from_json(entry["pin"]):
+            known = self.pinned.setdefault(entry["name"], PinnedSnapshot(pin, entry["name"]))
+            known.nodes.append(node)
+            known.flags.update(entry["flags"])
+            known.busy |= entry["busy"]
+            if pin.has_commit:
+                known.pin = pin
+            for tree, objects in pin.shares.items() if "complete" in entry else ():
+                share = known.shares.setdefault(int(tree), HeldShare(objects))
+                share.nodes.append(node)
+                share.complete |= tree in entry["complete"]
+        else:
+            self.unpinned.add(entry["name"])
+            if entry["pin"] is not None:
+                self.damaged.add(entry["name"])
+
+    def is_complete(self, one: PinnedSnapshot) -> bool:
+        """Return whether the answering nodes' caches have all of a snapshot."""
+        return one.pin.has_commit and not one.lost_trees and not self.missing(one.pin)
+
+    def missing(self, pin: CachePin) -> list[str]:
+        """Return those objects that a pin names which are in none of the answering nodes' caches."""
+        return [name for name, size in pin.objects.items() if (name, size) not in self.having]
+
+    def locations(self, objects: Mapping[str, int]) -> CacheLocations:
+        """Return which nodes cache each of the given repository objects, such as packs, and how to reach
+        those nodes' caches.
+
+        :param objects: the size in bytes of each object, by its name.
+        """
+        found = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
+        peers = {node: self.peers[node] for _, nodes in found.values() for node in nodes}
+        return CacheLocations(self._job, peers, found)

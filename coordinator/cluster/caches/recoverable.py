@@ -1,0 +1,306 @@
+"""Find the snapshots from which a job can still be recovered, in the store and in the caches of
+living nodes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from importlib import import_module
+from typing import Literal, TypeVar
+
+from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
+from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
+from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_name, repository_url
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
+from cw_snapshot.coordinator.dataplane.cache.pins import config_and_keys
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.order import placeholder_commit
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import (
+    IntegrityError,
+    RepositoryNotFoundError,
+    SnapshotNotFoundError,
+    StoreError,
+)
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, check_identity, is_snapshot_id
+
+_STORE_TIMEOUT = timedelta(seconds=1)
+_NEWER_SNAPSHOT_TIMEOUT = timedelta(seconds=30)
+"""How long a recovery waits for the store to answer if it has, or may have, a newer snapshot than the nodes'
+caches.
+"""
+_STORE_FAILED = (StoreError, RepositoryNotFoundError, IntegrityError, TimeoutError)
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class RecoverySnapshot:
+    commit: Commit
+    level: Literal["durable", "recoverable"]
+
+
+@dataclass(frozen=True, slots=True)
+class RecoverySources:
+    snapshots: list[RecoverySnapshot]
+    """The usable snapshots, newest first."""
+    notes: list[str]
+    """Messages for the user about newer snapshots that were passed over, or may have been."""
+    repository: CachedRepository
+    """The repository from which a recovery restores the snapshots that were found. It reads from the nodes'
+    caches first.
+    """
+    outdated: bool = False
+    """Whether the store, which did not answer, is known to have a newer snapshot than these."""
+
+
+@contextmanager
+def recovery_sources(
+    settings: Settings,
+    cluster: Cluster,
+    job: str,
+    alive: Sequence[str],
+    patience: timedelta = _STORE_TIMEOUT,
+    *,
+    members: Collection[str] | None = None,
+) -> Iterator[RecoverySources]:
+    """Find the snapshots from which a job can be recovered, in the store and in the caches of the nodes
+    `alive`. Yield them, newest first, with a repository to read them from.
+
+    :param patience: how long to wait for the store if the caches have the newest snapshot.
+    :param members: the job's nodes; None for all of `alive`. Later takes do not update the cache of a node
+        that the job has left, so that cache may be stale.
+    :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
+    """
+    check_identity("job id", job)
+    search = _SnapshotSearch(
+        settings, cluster, job, alive, patience, members=alive if members is None else members
+    )
+    snapshots = search.candidates()
+    with search.repository() as repository:
+        yield RecoverySources(snapshots, search.notes, repository, search.outdated)
+
+
+@dataclass(frozen=True, slots=True)
+class _StoreListing:
+    store: Backend
+    small: dict[str, str]
+    snapshots: set[str]
+    bad: set[str]
+
+
+def _list_store(url: str, job: str) -> _StoreListing:
+    def ids(prefix: str) -> set[str]:
+        return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
+
+    store = open_backend(url)
+    small = in_daemon_thread(partial(config_and_keys, store))
+    snapshots, bad = (in_daemon_thread(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
+    if store.head(layout.CONFIG) is None:
+        raise RepositoryNotFoundError(store=store.location)
+    return _StoreListing(store, small.result(), snapshots.result(), bad.result())
+
+
+def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
+    """Return whether a cached snapshot is on a node whose cache every later take of the job would have
+    updated. If so, the cache shows whether there is a newer snapshot: its take would have removed this one,
+    or flagged it as outdated.
+
+    Takes update the caches of the job's own nodes (`members`). For a job on a single node, which is now dead,
+    they also updated the node that kept the second copy.
+    """
+    return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
+
+
+class _SnapshotSearch:
+    """Searches the store and the nodes' caches in parallel for the snapshots from which a job can be
+    recovered. If the store does not answer, it opens the repository with the cached copy of its config and
+    keys.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        cluster: Cluster,
+        job: str,
+        alive: Sequence[str],
+        patience: timedelta,
+        *,
+        members: Collection[str],
+    ) -> None:
+        self._url, self._job, self._patience = repository_url(settings), job, patience
+        if self._url.startswith("s3://"):
+            import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
+        self._begun, listing = time.monotonic(), in_daemon_thread(partial(_list_store, self._url, job))
+        inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+        lacking = inventory.errors and not any(map(inventory.is_complete, inventory.pinned.values()))
+        if lacking and listing.exception():  # only a slow agent's cache can help now
+            inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
+        self._inventory = inventory
+        self.whole: dict[str, CacheLocations] = {}
+        self.outdated = False
+        self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
+        self.notes += [
+            f"the cache of {node} could not be asked: {error.message}"
+            for node, error in inventory.errors.items()
+            if error.code not in ("agent-too-old", "unknown-topic")
+        ]
+        pinned = [one for _, one in sorted(inventory.pinned.items())]
+        here = [
+            p for p in pinned if p.pin.repository == repository_name(settings) and inventory.is_complete(p)
+        ]
+        if not any(_is_kept_current(p, members) for p in here):
+            self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
+        self._listing = self._from_store(listing, here, newer=all(SUPERSEDED in p.flags for p in here))
+        self._small = self._listing.small if self._listing else here[-1].pin.small
+        self._pinned = [p for p in pinned if p.pin.small[layout.CONFIG] == self._small[layout.CONFIG]]
+        offline = NearestFirstBackend(self._url, CacheLocations(job, {}, {}, self._small, whole=True))
+        self.opened = Repository.open(offline, configured_keys(settings))
+
+    def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
+        """Wait for the store's answer to a request. If the store fails or is late, and the nodes' caches have
+        snapshots (`cached`), add a message for the user and return None.
+        """
+        if not cached:
+            return answer.result()
+        limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
+        try:
+            return answer.result(max(0, self._begun + limit - time.monotonic()))
+        except _STORE_FAILED as error:
+            why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
+            more = ", although it has a newer one" if newer else ""
+            self.outdated |= newer
+            self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
+            return None
+
+    def candidates(self) -> list[RecoverySnapshot]:
+        listing = self._listing
+        flagged = {one.pin.snapshot for one in self._pinned if DURABLE in one.flags}
+        durable = listing.snapshots if listing else flagged
+        faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
+        commits: dict[str, Commit] = {}
+        for one in self._pinned:
+            if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
+                continue
+            if not one.pin.has_commit:
+                if not (listing and snapshot in durable):
+                    self.notes.append(f"snapshot {snapshot} can't be used: no living node has its commit")
+                continue
+            try:
+                commits[snapshot] = one.pin.pending_commit(self.opened.cipher)
+            except IntegrityError as error:
+                self.notes.append(f"in the caches: {error.message}")
+                continue
+            if fault := self._locate(
+                one, commits[snapshot], in_store=listing is not None and snapshot in durable
+            ):
+                faults[snapshot] = fault
+        if listing:
+            self._read_commits(listing, commits, faults)
+        seen = list(filter(is_visible, commits.values()))
+        cached_commits = [commit for commit in seen if commit.snapshot not in durable]
+        found: list[RecoverySnapshot] = []
+        for commit in reversed(
+            in_order_with_cached([c for c in seen if c.snapshot in durable], cached_commits)
+        ):
+            if commit.snapshot not in faults:
+                found.append(
+                    RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
+                )
+            elif not found:
+                self.notes.append(f"snapshot {commit.snapshot} can't be used: {faults[commit.snapshot]}")
+        return found
+
+    def _locate(self, one: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
+        """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
+        if it can.
+        """
+        pin, lost = one.pin, [commit.nodes[tree] for tree in one.lost_trees]
+        missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
+        # A manifest is uploaded after the rest of its share.
+        missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost}
+        if missing and in_store:  # by the store's index, because a prune may have moved its chunks
+            return ""
+        if missing and not self._store_has(missing):
+            whole = f"{pin.trees} trees" if lost else f"{len(pin.objects)} objects"
+            return f"no living node has {len(missing)} of its {whole}"
+        config = {layout.CONFIG: self._small[layout.CONFIG]}
+        self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
+        return ""
+
+    def _store_has(self, sizes: Mapping[str, int]) -> bool:
+        if listing := self._listing:
+            answer = in_daemon_thread(
+                lambda: all(listing.store.head(name) == size for name, size in sizes.items())
+            )
+            with suppress(*_STORE_FAILED):
+                return answer.result(_NEWER_SNAPSHOT_TIMEOUT.total_seconds())
+        return False
+
+    def _read_commits(
+        self, listing: _StoreListing, commits: dict[str, Commit], faults: dict[str, str]
+    ) -> None:
+        """Read the commits of the job's snapshots that are in the store but in no node's cache, and add them
+        to `commits`. For a damaged one, put the reason into `faults`.
+        """
+        refs = [SnapshotRef(self._job, snapshot) for snapshot in listing.snapshots - commits.keys()]
+        if not refs:
+            return
+        cached = [commits[snapshot] for snapshot in self.whole if snapshot not in faults]
+        older = {snapshot for commit in cached for snapshot in commit.before}
+        newer = any(ref.snapshot not in older for ref in refs)
+        stored = Repository(listing.store, self.opened.config)
+        self._begun = time.monotonic()
+        read = self._from_store(in_daemon_thread(partial(_read_all, stored, refs)), cached, newer=newer) or {}
+        commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
+        known = list(commits.values())
+        for ref, found in read.items():
+            if isinstance(found, IntegrityError):
+                commits[ref.snapshot], faults[ref.snapshot] = placeholder_commit(ref, known), found.message
+
+    @contextmanager
+    def repository(self) -> Iterator[CachedRepository]:
+        """Open the repository through the caches. Call it after `candidates`."""
+        objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
+        pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
+        small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
+        shares = [share for one in self._pinned for share in one.shares.values()]
+        others = self._inventory.locations(objects)
+        everything = replace(others, small=small).with_shares(shares, self._inventory.peers)
+        with closing(NearestFirstBackend(self._url, everything)) as backend:
+            yield CachedRepository(backend, self.opened, self.whole, others, shares)
+
+
+def _read_all(
+    repository: Repository, refs: Sequence[SnapshotRef]
+) -> dict[SnapshotRef, Commit | IntegrityError]:
+    """Read commits in daemon threads. `Repository.read_commits` would make the interpreter wait for a hanging
+    store at exit.
+    """
+    found: dict[SnapshotRef, Commit | IntegrityError] = {}
+
+    def read(some: Sequence[SnapshotRef]) -> None:
+        for ref in some:
+            try:
+                with suppress(SnapshotNotFoundError):
+                    found[ref] = repository.read_commit(ref)
+            except IntegrityError as error:
+                found[ref] = error
+
+    for reader in [
+        in_daemon_thread(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
+    ]:
+        reader.result()
+    return found

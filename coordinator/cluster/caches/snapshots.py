@@ -1,0 +1,169 @@
+"""List, find and delete snapshots that are in the nodes' caches, for `list`, `rm`, `verify` and `stop`.
+
+Where no cache is in use, this asks no node and does not import gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.protocol.messages.topics import CacheSettle
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.owners import of_uid, owner_of_commit
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.errors import IntegrityError, SnapshotAmbiguousError, SnapshotNotFoundError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.caches.inventory import CacheInventory, PinnedSnapshot
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+_IN_USE = "caches-in-use"
+
+
+def mark_caches_in_use(settings: Settings) -> None:
+    """Record in the state directory that the agents cache snapshots, so that later commands on this machine,
+    such as `list` and `rm`, also ask the agents for cached snapshots.
+    """
+    with suppress(OSError):
+        (settings.state_dir / _IN_USE).touch(0o600)
+
+
+def is_visible(commit: Commit) -> bool:
+    """Return whether the caller may see a snapshot. Ordinary users see only their own."""
+    uid = caller_context.ordinary_uid()
+    return uid is None or owner_of_commit(commit) == of_uid(uid)
+
+
+def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Commit]) -> list[Commit]:
+    """Sort durable snapshots and those that are only in the nodes' caches into one list, oldest first.
+
+    The order comes from each commit's list of the job's earlier snapshots. A durable snapshot's list may omit
+    an earlier one that is only cached. But a cached snapshot's list names every snapshot that was durable
+    before it, so a durable snapshot that is not in that list is the newer of the two.
+    """
+    from cw_snapshot.storage.catalog.order import in_order
+    from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
+
+    def placed(commit: Commit) -> Commit:
+        earlier = (
+            pending.snapshot
+            for pending in cached_commits
+            if commit.snapshot not in pending.before
+            and len(pending.before) < MAX_PREDECESSORS
+            and pending.incarnation <= commit.incarnation
+        )
+        return replace(commit, before=(*commit.before, *earlier))
+
+    given = {commit.ref: commit for commit in (*durable, *cached_commits)}
+    return [
+        given[commit.ref] for commit in in_order([*map(placed, durable), *cached_commits], datetime.now(UTC))
+    ]
+
+
+class CachedSnapshots:
+    """Lists, finds and deletes the snapshots, of one job or of all jobs, that the caches of the cluster's
+    nodes have marked as complete.
+    """
+
+    def __init__(self, settings: Settings, job: str | None = None) -> None:
+        self._inventory: CacheInventory | None = None
+        self._pinned: list[PinnedSnapshot] = []
+        self.notes: list[str] = []
+        """Messages for the user about caches that could not be asked."""
+        if settings.cluster and (settings.cache_size or (settings.state_dir / _IN_USE).exists()):
+            from cw_snapshot.coordinator.cluster.agents import Cluster
+            from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
+
+            try:
+                self._cluster = Cluster.load(settings.cluster)
+                self._inventory = cache_inventory.CacheInventory(
+                    self._cluster, self._cluster.nodes, job, cache_inventory.SHORT_TIMEOUT
+                )
+            except CwError as error:
+                self.notes.append(f"the caches could not be asked: {error.message}")
+                return
+            self._pinned = list(self._inventory.pinned.values())
+            if self._inventory.errors:
+                self.notes.append(f"the caches of {', '.join(self._inventory.errors)} could not be asked")
+
+    def recoverable(self, repository: Repository, durable: Collection[SnapshotRef]) -> list[Commit]:
+        """Return the repository's snapshots that are complete in the caches and were never committed."""
+        from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+
+        found = []
+        for one in self._pinned:
+            assert self._inventory is not None
+            if not (DURABLE in one.flags or one.pin.ref in durable) and self._inventory.is_complete(one):
+                with suppress(IntegrityError):  # of another repository
+                    found.append(one.pin.pending_commit(repository.cipher))
+        bad = bad_snapshots(repository) if found else ()
+        return [pending for pending in found if is_visible(pending) and pending.ref not in bad]
+
+    def find(self, repository: Repository, token: str) -> SnapshotRef:
+        """Resolve a snapshot's name or id among the durable snapshots, and failing that among the recoverable
+        ones.
+
+        :raises BusyError: its take may still commit it.
+        """
+        try:
+            return repository.find(token)
+        except SnapshotNotFoundError:
+            cached_commits = self.recoverable(repository, ())
+            found = [
+                d.ref for d in cached_commits if token and (d.name == token or d.snapshot.startswith(token))
+            ]
+            if not found:
+                raise
+        if len(found) > 1:
+            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=[r.snapshot for r in found])
+        if any(one.busy and one.pin.ref == found[0] for one in self._pinned):
+            raise BusyError(job=found[0].job, evidence=[f"{found[0].snapshot} is being uploaded"])
+        return found[0]
+
+    def delete(self, repository: Repository, ref: SnapshotRef) -> None:
+        """Delete a snapshot from the repository and the caches, whether it is durable or only recoverable."""
+        from cw_snapshot.storage.catalog.bad_marks import mark_bad
+
+        pending = any(one.pin.ref == ref and DURABLE not in one.flags for one in self._pinned)
+        if pending and repository.backend.head(ref.name) is None:
+            with repository.deleting(ref):
+                self.forget(repository, [ref])
+        else:
+            repository.delete_snapshot(ref)
+            self.forget(repository, [ref])
+        if pending and self.notes:  # a silent node may come back with it
+            mark_bad(repository, ref)
+
+    def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:
+        """Remove these snapshots of our repository from the nodes' caches. A cached snapshot of another
+        repository is kept even if it has the same id, as a copied snapshot does.
+        """
+
+        def meant(one: PinnedSnapshot) -> bool:
+            if not one.pin.has_commit:  # nothing says whose it is, and a later take removes it
+                return False
+            with suppress(IntegrityError):
+                return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.cipher))
+            return False
+
+        self._remove(meant)
+
+    def job_stopped(self) -> None:
+        """Remove all of the job's snapshots from the caches."""
+        self._remove(lambda _: True)
+
+    def _remove(self, meant: Callable[[PinnedSnapshot], bool]) -> None:
+        for one in filter(meant, self._pinned):
+            from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, ask_caches
+
+            question: CacheSettle = {"step": "settle", "job": one.pin.job, "remove": [one.entry]}
+            answers = ask_caches(self._cluster, dict.fromkeys(one.nodes, question), SHORT_TIMEOUT)
+            self.notes += [answer.message for answer in answers.values() if isinstance(answer, CwError)]

@@ -1,0 +1,263 @@
+"""Replacing some nodes of a job with spares: the one way in which recoveries and migrations get them.
+
+Two rules keep two jobs off one spare. A command holds `spares/NODE` in the cluster's store from its choice to
+its end, and asks again whether the node is idle once it has the hold. And a node that a job's record names is
+no spare while a command changes that job. The second also covers `run` and `restore`, which write the record
+before any tree exists, and the nodes of a recovery's own survivors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
+from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.schedulers.choice import scheduler_of
+from cw_snapshot.coordinator.schedulers.membership import Membership, spare_key
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError, reasons_by_node
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.store.interface import Hold, this_process
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class NoSpareError(CwError):
+    """The cluster has too few spare nodes for job {job}.
+
+    Fix: name other nodes with `migrate --to` or `recover --spares`; they may run other jobs. `cw-snapshot
+    cluster nodes` lists the nodes, and which are spares.
+    """
+
+    code = "no-spare"
+    exit_code = ExitCode.REFUSED
+
+
+def spare_candidates(
+    job: ClusterJob, jobs: ClusterJobStore, found: NodeSurvey, nodes: Collection[str]
+) -> dict[str, str]:
+    """Return for each of `nodes`, except the job's own, why it is not free, or "" if it is. The best come
+    first. Drains and the list of spares are left to the scheduler.
+
+    Of the free nodes, those that this job has left come late, since they may be unhealthy. Those of another
+    job that waits for its recovery come last.
+    """
+    own, awake, left = set(job.nodes), set(found.awake), {one.node for one in found.seen}
+    idle = set(found.idle).intersection(nodes) - own
+    reasons = {node: "" if node in idle else found.why_not_idle(node) for node in nodes if node not in own}
+    others = _jobs_on(idle, jobs, job)
+    reasons |= _reserved(idle, jobs, others)
+    named = {node for other in others for node in other.nodes}
+    waiting = [o for o in others if not o.stop_asked and (o.leaving or not awake.issuperset(o.nodes))]
+    awaited = {node for other in waiting for node in other.nodes}
+    return {n: reasons[n] for n in sorted(reasons, key=lambda n: (n in awaited, n in left, n in named))}
+
+
+def require_no_other_job(job: str, cluster: Cluster, nodes: Collection[str]) -> None:
+    """Apply --if-idle to the nodes of waiting containers, which may run other trees of the same job.
+
+    :raises NoSpareError: one of them runs another job.
+    """
+    answers = answers_of(describe_nodes(job, cluster.only(nodes), nodes))
+    if busy := [node for node, facts in answers.items() if set(facts.running_jobs) - {job}]:
+        raise NoSpareError(job=job, evidence=reasons_by_node(dict.fromkeys(busy, "runs another job")))
+
+
+def _jobs_on(nodes: set[str], jobs: ClusterJobStore, besides: ClusterJob) -> list[ClusterJob]:
+    """Return the other jobs whose records name any of these nodes, unless they are known to have ended."""
+    return [job for job in jobs.active() if job.id != besides.id and nodes.intersection(job.nodes)]
+
+
+def _reserved(nodes: set[str], jobs: ClusterJobStore, others: Sequence[ClusterJob]) -> dict[str, str]:
+    """Return those of the nodes that a running command is about to use for one of `others`, and why."""
+    return {
+        node: f"is reserved for job {job.id}, which is being started or recovered"
+        for job in others
+        if jobs.is_changing(job.id)
+        for node in nodes.intersection(job.nodes)
+    }
+
+
+class NodeReplacement:
+    """Gets spare nodes for a job from its scheduler, keeps other commands off them, and afterwards gives back
+    the nodes that the job does not use.
+
+    :param notes: collects the scheduler's errors from giving them back. They are not raised, since the job no
+        longer depends on those nodes.
+    :param if_idle: named nodes must be idle too. Otherwise the user may put several jobs on one.
+    """
+
+    def __init__(
+        self,
+        job: ClusterJob,
+        jobs: ClusterJobStore,
+        cluster: Cluster,
+        settings: Settings,
+        notes: list[str],
+        *,
+        plan_only: bool = False,
+        if_idle: bool = False,
+    ) -> None:
+        self._job, self._jobs, self._cluster, self._notes = job, jobs, cluster, notes
+        self._plan_only, self._if_idle = plan_only, if_idle
+        self._members = Membership.of(settings)
+        self._scheduler = scheduler_of(job, settings)
+        self._holds: list[Hold] = []
+        self._granted: dict[str, None] = {}
+        """The nodes that the scheduler has granted, also those that then turned out to be taken."""
+
+    def to_replace(
+        self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
+    ) -> tuple[list[str], list[str]]:
+        """Return two lists: the job's nodes that are unreachable or declared broken, and the usable ones of
+        the spares that the user has `named`, best first.
+
+        Spares that are idle and not drained are preferred. A node that answers again is not replaced, unless
+        it is declared broken.
+        """
+        job, awake = self._job, found.awake
+        dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]
+        usable = [node for node in named if node in awake and node not in job.nodes]
+        if named and len(usable) < len(dead):
+            unfit = {
+                n: "is a node of the job" if n in awake else found.why_not_idle(n)
+                for n in named
+                if n not in usable
+            }
+            raise self._too_few_named(dead, unfit)
+        drained = []
+        if len(usable) > len(dead):
+            with suppress(CwError):  # it only orders them
+                drained = [node for node, state in self._scheduler.states(usable).items() if state.draining]
+        return dead, sorted(usable, key=lambda node: (node in drained, node not in found.idle))
+
+    @contextmanager
+    def acquire(
+        self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, drain: str | None
+    ) -> Iterator[dict[str, str]]:
+        """Get a spare for each node in `old`, and yield the mapping from old node to spare. On exit, give
+        back to the scheduler those of the old and spare nodes that the job does not run on.
+
+        :param named: the spares to take, in this order, or empty to let the scheduler choose.
+        :param drain: if given, the nodes that the job has left are drained, with this text as the reason.
+        :raises CwError: there are too few spares.
+        """
+        with ExitStack() as held:
+            failed = True
+            try:
+                new = self._choose(old, named, found, held) if old else []
+                if named and new and not self._plan_only:
+                    self._scheduler.claim(new)
+                    self._granted |= dict.fromkeys(new)
+                yield dict(zip(old, new, strict=True))
+                failed = False
+            finally:
+                if not self._plan_only:
+                    self._release(old, drain, failed=failed)
+
+    @contextmanager
+    def hold_named(self, old: Sequence[str], named: Sequence[str]) -> Iterator[None]:
+        """Keep other commands off the nodes that the user has named, without asking the scheduler.
+
+        :raises NoSpareError: another command holds one.
+        """
+        with ExitStack() as held:
+            if unfit := self._hold(named, named if self._if_idle else (), held):
+                raise self._too_few_named(old, unfit)
+            self._members.warn_of_drained(named)
+            yield
+
+    def check_holds(self) -> None:
+        """Raise HoldLostError if another command may have got a spare, because we were stopped or cut off."""
+        for hold in self._holds:
+            hold.check()
+
+    def _choose(
+        self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, held: ExitStack
+    ) -> list[str]:
+        """Choose spares until all of one choice can be held, and leave their holds in `held`."""
+        unfit = {} if named else spare_candidates(self._job, self._jobs, found, self._cluster.nodes)
+        while True:
+            new = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
+            # A named node that was busy before is shared on purpose.
+            must_be_idle = [node for node in new if self._if_idle or node in found.idle]
+            with ExitStack() as holds:
+                if not (taken := self._hold(new, must_be_idle, holds)):
+                    held.enter_context(holds.pop_all())
+                    return new
+            unfit |= taken
+
+    def _pick_named(self, old: Sequence[str], named: Sequence[str], unfit: Mapping[str, str]) -> list[str]:
+        if len(left := [node for node in named if node not in unfit]) < len(old):
+            raise self._too_few_named(old, unfit)
+        return left[: len(old)]
+
+    def _pick_idle(self, count: int, unfit: Mapping[str, str]) -> list[str]:
+        idle = [node for node, why in unfit.items() if not why]
+        try:
+            new = self._scheduler.spares(count, idle=idle, plan_only=self._plan_only)
+        except NoSparesError as error:
+            pool = self._members.pool()
+            error.evidence[:0] = reasons_by_node({n: unfit[n] for n in unfit if pool is None or n in pool})
+            error.evidence = error.evidence or ["the cluster has no other spare"]
+            raise
+        self._granted |= dict.fromkeys(new)
+        return new
+
+    def _too_few_named(self, old: Sequence[str], unfit: Mapping[str, str]) -> NoSpareError:
+        needed = f"one is needed for each of {', '.join(old)}"
+        return NoSpareError(job=self._job.id, evidence=[needed, *reasons_by_node(unfit)])
+
+    def _hold(self, nodes: Sequence[str], must_be_idle: Sequence[str], holds: ExitStack) -> dict[str, str]:
+        """Hold the nodes, and check again those that must be idle. Return the reason for each that is taken.
+
+        All commands hold in the same order and stop at the first refusal, so one of two rivals gets through.
+
+        :raises BusyError: the rival works on the same job.
+        """
+        store, own = self._members.store, f"job {self._job.id}, "
+        self._holds = []
+        for node in sorted(nodes):
+            try:
+                if not self._plan_only:
+                    self._holds.append(holds.enter_context(store.hold(spare_key(node), own + this_process())))
+                elif (who := store.holder(spare_key(node))) and not who.startswith(own):
+                    return {node: f"is about to get {who}"}
+            except BusyError as error:
+                if (who := "".join(error.evidence)).startswith(own):
+                    raise BusyError(job=self._job.id, evidence=[who.removeprefix(own)]) from error
+                return {node: f"is about to get {who if who.startswith('job ') else 'another job'}"}
+        if not must_be_idle:
+            return {}
+        # The records first: a job whose command ends after this read is already running when we ask its node.
+        wanted = set(must_be_idle)
+        reserved = _reserved(wanted, self._jobs, _jobs_on(wanted, self._jobs, self._job))
+        now = survey_nodes(self._job.id, self._cluster, must_be_idle)
+        return reserved | {node: now.why_not_idle(node) for node in must_be_idle if node not in now.idle}
+
+    def _release(self, old: Sequence[str], drain: str | None, *, failed: bool) -> None:
+        with self._errors_as_notes():
+            used = [
+                *(self._jobs.find(self._job.id) or self._job).nodes,
+                *undecided_migration_nodes(self._jobs, self._job.id),
+            ]
+            if unused := [node for node in self._granted if node not in used]:
+                with self._errors_as_notes():
+                    # A recovery on another machine may use our spare, and leaves no trace in our records.
+                    self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))
+            left = [node for node in old if self._granted and node not in used]
+            if left and failed:  # if another command has moved the job, its old nodes are not ours to drain
+                self.check_holds()
+                self._jobs.confirm(self._job.id)
+            for node in left:
+                with self._errors_as_notes():  # the next must still be drained
+                    self._scheduler.leave(node, drain)
+
+    @contextmanager
+    def _errors_as_notes(self) -> Iterator[None]:
+        try:
+            yield
+        except CwError as error:
+            self._notes.append(" ".join([error.message, *error.evidence]))

@@ -1,0 +1,104 @@
+"""Opening the configured repository with the keys from the settings and the environment.
+
+A passphrase comes from a file or the environment, never from a command line, which every user of the
+machine can read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.input_files import KEY
+from cw_snapshot.coordinator.config.settings import CONFIG_FILE, Settings
+from cw_snapshot.coordinator.host.trusted_paths import check_file
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.encryption.keys import MIN_KEY_FILE_SIZE, KeyFile, Passphrase, WrappingSecret
+
+PASSPHRASE_VARIABLE = "CW_SNAPSHOT_PASSPHRASE"  # noqa: S105 (the name of a variable)
+"""The environment variable whose value is the passphrase."""
+
+
+class BadKeyFileError(CwError):
+    """The {kind} can't be read from {path}: {why}.
+
+    Fix: name a readable file; `head -c 32 /dev/urandom >FILE` makes a new key file.
+    """
+
+    code = "bad-key-file"
+    exit_code = ExitCode.USAGE
+
+
+def read_passphrase(path: Path) -> Passphrase:
+    """Return the passphrase in a file, without the trailing newline."""
+    return Passphrase(_read(path, "passphrase", least=1), str(path))
+
+
+def read_key_file(path: Path) -> KeyFile:
+    """Read a key file. Any content is a valid key; the trailing newline is dropped."""
+    return KeyFile(_read(path, "key", least=MIN_KEY_FILE_SIZE), str(path))
+
+
+def _read(path: Path, kind: str, *, least: int) -> bytes:
+    try:
+        check_file(path)
+        data = KEY.read(path)
+    except OSError as error:
+        raise BadKeyFileError(kind=kind, path=path, why=error.strerror) from error
+    if len(data) < least or not data.strip(b"\r\n"):
+        why = f"it has {len(data)} bytes; {least} to {KEY.largest} are allowed"
+        raise BadKeyFileError(kind=kind, path=path, why=why)
+    return data.rstrip(b"\r\n")
+
+
+def configured_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
+    """Return the keys that the user supplied for an encrypted repository."""
+    keys: list[WrappingSecret] = []
+    if settings.key_file is not None:
+        keys.append(read_key_file(settings.key_file))
+    if settings.passphrase_file is not None:
+        keys.append(read_passphrase(settings.passphrase_file))
+    if text := environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
+        keys.append(Passphrase(os.fsencode(text), PASSPHRASE_VARIABLE))
+    return keys
+
+
+def repository_url(settings: Settings) -> str:
+    """Return the configured repository's path or URL.
+
+    :raises UsageError: no repository was named.
+    """
+    if settings.repository is None:
+        raise UsageError(
+            what="no repository was named: give --repo, set CW_SNAPSHOT_REPOSITORY, or write "
+            f"`repository:` into {CONFIG_FILE}"
+        )
+    return settings.repository
+
+
+def repository_name(settings: Settings) -> str | None:
+    """Return the repository's path or URL without the URL's options, as the state directory's records store
+    it.
+    """
+    return settings.repository.partition("?")[0] if settings.repository else None
+
+
+def repository_fingerprint(url: str) -> str:
+    """Return the digest of a repository's config object, by which machines that lack its key can tell whether
+    they reach the same repository.
+
+    :raises RepositoryNotFoundError: there is none.
+    """
+    return hashlib.sha256(Repository.read_config(open_backend(url))).hexdigest()
+
+
+def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Repository:
+    """Open the configured repository.
+
+    :param asked: passphrases entered at the prompt.
+    """
+    return Repository.open(repository_url(settings), [*configured_keys(settings), *asked])

@@ -1,0 +1,479 @@
+"""Settings: /etc/cw-snapshot/config.yaml, then CW_SNAPSHOT_* variables, then flags.
+
+Secrets never come from argv. Every command reads the settings, so they are a plain dataclass.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot._system.given_path import given_path
+from cw_snapshot.coordinator.config.input_files import SETTINGS, first_errors
+from cw_snapshot.coordinator.host.trusted_paths import check_file
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
+from cw_snapshot.snapshot.files.libraries.budget import BUDGET
+from cw_snapshot.storage.format.compression import Compression
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.runtimes.container import Container
+
+CONFIG_FILE = Path("/etc/cw-snapshot/config.yaml")
+USER_SOCKET = Path("/run/cw-snapshot/agent.sock")
+_PREFIX = "CW_SNAPSHOT_"
+_MAX_THREADS = 1024
+_UPLOADS = 64
+"""The default of `uploads`. One request to S3 carries 85-90 MB/s, so these fill a link of 45 Gbit/s."""
+_MAX_COUNT = 1_000_000
+
+_NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
+"""Matches a decimal number, also in YAML's forms 1_800 and 1.8e+3."""
+_DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
+LEAST_PAUSE_LIMIT = timedelta(seconds=5)
+GPU_PAUSE_LIMIT = timedelta(minutes=10)
+"""The default pause limit of a migration with GPUs, which copies all their memory in the pause. It is torch's
+default timeout for a call that waits meanwhile: a longer pause would end the job.
+"""
+_UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_LONGEST = timedelta(days=365)
+_LARGEST = 1 << 60
+_SIZE = re.compile(_NUMBER + r"\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
+_SIZE_STEPS = ("", "K", "M", "G", "T")
+
+
+class SettingsError(CwError):
+    """A setting can't be used.
+
+    Fix: see docs/reference/settings.md for the names and values.
+    """
+
+    code = "settings"
+    exit_code = ExitCode.USAGE
+
+
+def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
+    """Parse a duration: `500ms`, `5s`, `2m`, `1h`, `1d` or a plain number of seconds.
+
+    :raises ValueError: for anything else, and for more than `longest`.
+    """
+    match = _DURATION.fullmatch(str(text).strip())
+    if not match:
+        raise ValueError(
+            f"{text!r} is not a duration such as 500ms, 5s or 2m{_suggest_duration(str(text).strip())}"
+        )
+    seconds = float(match.group(1)) * _UNIT_SECONDS[match.group(2)]
+    if seconds > longest.total_seconds():
+        raise ValueError(f"{text!r} is longer than {longest.days} days")
+    return timedelta(seconds=seconds)
+
+
+def _suggest_duration(text: str) -> str:
+    """For a rejected duration such as `1h30m` or `1:30:00`, return a hint for the error message that gives it
+    in one unit ("; write 90m"). Return "" for any other text.
+    """
+    if clock := re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text):
+        first, second, third = (int(part or 0) for part in clock.groups())
+        if clock[3]:
+            return f"; write {_in_one_unit(3600 * first + 60 * second + third)}"
+        minutes, seconds = _in_one_unit(3600 * first + 60 * second), _in_one_unit(60 * first + second)
+        return f"; write {minutes} for hours and minutes, {seconds} for minutes and seconds"
+    parts = re.findall(r"(\d{1,9})\s*(d|h|m|s)", text)
+    if len(parts) > 1 and re.fullmatch(r"(\d{1,9}\s*[dhms]\s*)+", text):
+        return f"; write {_in_one_unit(sum(int(count) * _UNIT_SECONDS[unit] for count, unit in parts))}"
+    return ""
+
+
+def _in_one_unit(seconds: float) -> str:
+    unit = next(u for u in ("h", "m", "s") if seconds % _UNIT_SECONDS[u] == 0)
+    return f"{seconds / _UNIT_SECONDS[unit]:.0f}{unit}"
+
+
+def parse_age(text: Any) -> timedelta:
+    """Parse an age, as for `keep_within`: `36h`, `7d`.
+
+    The unit `m` is rejected: these rules follow restic, where it means months, and reading it as minutes
+    would delete snapshots that should stay.
+
+    :raises ValueError: as `parse_duration`, and for minutes.
+    """
+    if re.fullmatch(r"[\d.\s]+m", str(text).strip()):
+        raise ValueError(f"{text!r} could be months or minutes: give it in hours (h) or days (d)")
+    return parse_duration(text)
+
+
+def parse_size(text: Any) -> int:
+    """Parse a size: `512M`, `2GiB` or a plain number of bytes. Units are powers of 1024.
+
+    :raises ValueError: for anything else.
+    """
+    match = _SIZE.fullmatch(str(text).strip())
+    if not match:
+        raise ValueError(f"{text!r} is not a size such as 512M or 2G")
+    size = float(match.group(1)) * 1024 ** _SIZE_STEPS.index(match.group(2).upper())
+    if size > _LARGEST:
+        raise ValueError(f"{text!r} is larger than an exbibyte")
+    return int(size)
+
+
+def _parse_number(most: int, text: Any) -> int:
+    digits = str(text).replace("_", "")
+    if not digits.isdecimal() or not 1 <= int(digits) <= most:
+        raise ValueError(f"{text!r} is not a number from 1 to {most}")
+    return int(digits)
+
+
+def _parse_log_level(text: Any) -> int:
+    if str(text) not in ("0", "1", "2", "3", "4"):
+        raise ValueError(f"{text!r} is not a level from 0 to 4")
+    return int(str(text))
+
+
+def _parse_switch(text: Any) -> bool:
+    word = str(text).strip().lower()
+    if word not in ("true", "yes", "on", "1", "false", "no", "off", "0", ""):
+        raise ValueError(f"{text!r} is neither true nor false")
+    return word in ("true", "yes", "on", "1")
+
+
+def _parse_worker_size(text: Any) -> int:
+    """Parse `page_worker_size`. A forgotten unit would start a process for every small file."""
+    if 0 < (size := parse_size(text)) < 1 << 20:
+        raise ValueError(f"{text!r} is less than 1M; give a unit, as in 2G, or 0 for never")
+    return size
+
+
+def _parse_compression(text: Any) -> Compression:
+    try:
+        return Compression(str(text))
+    except ValueError:
+        raise ValueError(f"{text!r} is not one of {', '.join(Compression)}") from None
+
+
+def _words(given: Any) -> tuple[str, ...]:
+    text = ",".join(map(str, given)) if isinstance(given, list | tuple) else str(given)
+    return tuple(text.replace(",", " ").split())
+
+
+def _parse_owners(given: Any) -> tuple[str, ...]:
+    for owner in (owners := _words(given)):
+        if not re.fullmatch(r"kubernetes:[a-z0-9-]{1,63}|uid:(0|[1-9][0-9]{0,9})", owner):
+            raise ValueError(f"{owner!r} is neither kubernetes:NAMESPACE nor uid:NUMBER")
+    return owners
+
+
+def _parse_cpu_flags(given: Any) -> tuple[str, ...]:
+    flags = tuple(flag.lower() for flag in _words(given))
+    for flag in flags:
+        if not re.fullmatch(r"\w+", flag, re.ASCII):
+            raise ValueError(f"{flag!r} is not a flag of /proc/cpuinfo, such as rdseed")
+    return flags
+
+
+def parse_variables(given: Any) -> tuple[str, ...]:
+    """Parse a list or comma-separated string of environment variable names, in which `*` is a wildcard.
+
+    :raises ValueError: for anything else. The message leaves out what may be a secret value.
+    """
+    names = _words(given)
+    if not all(re.fullmatch(r"[\w*]+", name, re.ASCII) for name in names):
+        raise ValueError("takes names without values, such as AWS_PROFILE or 'AWS_*'")
+    if any(name.startswith(_PREFIX) for name in names):
+        raise ValueError(f"jobs never get {_PREFIX}* variables")
+    return names
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """All settings of cw-snapshot. docs/reference/settings.md describes them for users."""
+
+    state_dir: Path = Path("/var/lib/cw-snapshot")
+    """The folder for the records of jobs and operations, and for logs; mode 0700."""
+    repository: str | None = None
+    """Where snapshots are stored: a path, or an s3:// URL."""
+    passphrase_file: Path | None = None
+    """File with a passphrase of an encrypted repository."""
+    key_file: Path | None = None
+    """Key file of an encrypted repository."""
+    cluster: Path | None = None
+    """The cluster file, which lists the nodes and names our TLS certificate."""
+    max_pause: timedelta | None = None
+    """The longest pause allowed. A take aborts if its predicted or actual pause is longer; the job continues.
+    With None, the coordinator sets a limit for each operation that grows with the job's number of sockets.
+    """
+    carry_size: int = 32 << 20
+    """How many bytes of a tree's large files (above 1 MiB, and written by the tree) a take may copy into the
+    snapshot during the pause.
+    """
+    gpu_custom_storage: bool = False
+    """Whether a take copies GPU memory itself, into pinned memory outside the job. It needs driver 615."""
+    nccl_timeout: timedelta = timedelta(seconds=60)
+    """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
+    recreating them.
+    """
+    threads: int = field(default_factory=lambda: os.cpu_count() or 1)
+    """Threads that read, compress and store pages."""
+    uploads: int | None = None
+    """The most uploads that a tree has in flight, and the most downloads of its restore; None for the
+    default. A coordinator's value overrides those of the nodes.
+    """
+    page_worker_size: int | None = None
+    """The size from which the memory of a process or GPU is stored by a worker process of its own; 0 for
+    never. None for 2 GiB if there are more than 8 threads, and otherwise never.
+    """
+    limit_memory: int | None = None
+    """A take's buffer limit in bytes; None for a quarter of the available memory, up to 8 GiB."""
+    compression: Compression = Compression.AUTO
+    """How much CPU time a take spends on compression."""
+    library_copies: int = BUDGET
+    """The limit, in bytes for each node, on the copies of the job's shared libraries that a
+    snapshot stores.
+    """
+    cache_size: int = 0
+    """How many bytes of the newest snapshots an agent may cache; 0 turns the cache off."""
+    cache_dir: Path | None = None
+    """The folder of the agent's cache; None for the state directory."""
+    trust: bool = False
+    """Whether a restore treats a snapshot as trusted, and gives the restored processes and files whatever
+    uids, capabilities and file modes it records.
+    """
+    trusted_owners: tuple[str, ...] = ()
+    """The owners whose containers may be taken and restored even if they are so privileged that their
+    processes could become root on this node.
+    """
+    strict_start: bool = False
+    """Refuse a start or restore that has preflight findings, instead of printing warnings."""
+    require_death_proof: bool = False
+    """Serve every container as if its cw-standby had `--require-proof`."""
+    ignore_cpu_flags: tuple[str, ...] = ()
+    """Flags of /proc/cpuinfo that this node may lack although a job's earlier node had them."""
+    keep_operations: int = 1000
+    """How many of the newest operation records to keep."""
+    keep_operations_for: timedelta = timedelta(days=180)
+    """The age after which the record of an operation is deleted from the state directory."""
+    keep_ended_jobs_for: timedelta | None = None
+    """An agent or policy runner removes jobs that ended longer ago than this, with their logs; None for
+    never.
+    """
+    criu_log_level: int = LOG_LEVEL
+    """criu's log level, 0 to 4. Level 4 logs every step and makes pauses longer."""
+    pass_env: tuple[str, ...] = ()
+    """Names or patterns of environment variables that jobs inherit although they may hold the store's
+    credentials.
+    """
+    socket: Path = USER_SOCKET
+    """The path of the unix socket through which the commands of ordinary users reach the agent."""
+    user_nodes: bool = False
+    """Whether ordinary users may restore their jobs on any nodes of the cluster, bypassing the scheduler."""
+    user_jobs: int = 1000
+    """How many jobs an ordinary user may have running on this node."""
+    user_requests: int = 1200
+    """How many commands an ordinary user may send in a minute."""
+    ask_slurm: bool = True
+    """Ask Slurm for spare nodes and node states when a job runs in a Slurm allocation."""
+    spare_timeout: timedelta = timedelta(minutes=3)
+    """How long a request for spares may wait in the scheduler's queue."""
+    audit_file: Path | None = None
+    """The file that receives the audit trail; None for audit.jsonl in the state directory."""
+    audit_socket: str = ""
+    """The syslog socket that also receives the audit trail; empty for none. :func:`load_settings` defaults to
+    /dev/log.
+    """
+
+    @property
+    def pause_limit(self) -> timedelta:
+        """Return `max_pause`, or if that is unset, the default for a job with few sockets."""
+        return self.max_pause or LEAST_PAUSE_LIMIT
+
+    @property
+    def upload_limit(self) -> int:
+        """Return `uploads`, or its default if that is unset."""
+        return self.uploads or _UPLOADS
+
+    def trusts(self, container: Container | None) -> bool:
+        """Return whether the container's owner is listed in `trusted_owners`."""
+        return container is not None and container.owner in self.trusted_owners
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the main settings as JSON, for the state directory's records. The repository's URL is not
+        redacted, and may hold a password.
+        """
+        return {
+            "state_dir": str(self.state_dir),
+            "repository": self.repository,
+            "max_pause_seconds": self.pause_limit.total_seconds(),
+            "threads": self.threads,
+            "limit_memory": self.limit_memory,
+            "compression": self.compression.value,
+            "criu_log_level": self.criu_log_level,
+        }
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the environment variables that pass these settings to a child command."""
+        variables = {}
+        for known in fields(self):
+            value = getattr(self, known.name)
+            if isinstance(value, timedelta):
+                value = f"{value.total_seconds():f}"
+            if isinstance(value, tuple):
+                value = ",".join(value)
+            if value is not None:
+                variables[_PREFIX + known.name.upper()] = str(value)
+        return variables
+
+
+def _absolute(text: Any) -> Path:
+    """Make a path absolute, so that it stays valid for later commands in other working directories."""
+    try:
+        return given_path(text).absolute()
+    except FileNotFoundError as error:
+        raise ValueError(f"{text!r} is relative, and the current folder does not exist any more") from error
+
+
+def _optional_path(text: Any) -> Path | None:
+    """Parse a path. An empty string gives None, which clears a value from a source of lower priority."""
+    return _absolute(text) if str(text) else None
+
+
+def repository_address(text: Any) -> str:
+    """Leave a URL unchanged; make a path absolute, for later commands in other folders."""
+    return str(text) if not text or "://" in str(text) else str(_absolute(str(text)))
+
+
+_PARSERS: dict[str, Callable[[Any], Any]] = {
+    "state_dir": _absolute,
+    "repository": repository_address,
+    "passphrase_file": _optional_path,
+    "key_file": _optional_path,
+    "cluster": _absolute,
+    "max_pause": parse_duration,
+    "carry_size": parse_size,
+    "gpu_custom_storage": _parse_switch,
+    "nccl_timeout": parse_duration,
+    "threads": partial(_parse_number, _MAX_THREADS),
+    "uploads": partial(_parse_number, _MAX_THREADS),
+    "page_worker_size": _parse_worker_size,
+    "limit_memory": parse_size,
+    "compression": _parse_compression,
+    "library_copies": parse_size,
+    "cache_size": parse_size,
+    "cache_dir": _optional_path,
+    "trust": _parse_switch,
+    "trusted_owners": _parse_owners,
+    "strict_start": _parse_switch,
+    "require_death_proof": _parse_switch,
+    "ignore_cpu_flags": _parse_cpu_flags,
+    "keep_operations": partial(_parse_number, _MAX_COUNT),
+    "keep_operations_for": parse_duration,
+    "keep_ended_jobs_for": parse_age,
+    "criu_log_level": _parse_log_level,
+    "pass_env": parse_variables,
+    "socket": _absolute,
+    "user_nodes": _parse_switch,
+    "user_jobs": partial(_parse_number, _MAX_COUNT),
+    "user_requests": partial(_parse_number, _MAX_COUNT),
+    "ask_slurm": _parse_switch,
+    "spare_timeout": parse_duration,
+    "audit_file": _optional_path,
+    "audit_socket": lambda text: str(_optional_path(text) or ""),
+}
+
+
+def load_settings(
+    environment: Mapping[str, str], overrides: Mapping[str, Any], config: Path | None = None
+) -> Settings:
+    """Read the configuration file, then override it with the environment and the flags."""
+    path = config or _config_file(environment)
+    required = config is not None or "CW_SNAPSHOT_CONFIG" in environment
+    values = _read_config(path, required=required)
+    for known in fields(Settings):
+        variable = _PREFIX + known.name.upper()
+        if variable in environment:
+            values[known.name] = environment[variable], variable
+    values |= {name: (value, _flag(name)) for name, value in overrides.items() if value is not None}
+    return Settings(**_parse_all({"audit_socket": ("/dev/log", "the default"), **values}))
+
+
+def with_container_strictness(settings: Settings, environment: Mapping[str, str]) -> Settings:
+    """Return the settings with `strict_start` (refuse to start a job that has preflight findings) turned on
+    if a container's environment asks for that.
+
+    A container can't turn it off.
+    """
+    variable = f"{_PREFIX}STRICT_START"
+    asked = _parse_all({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
+    return replace(settings, strict_start=settings.strict_start or asked)
+
+
+def _config_file(environment: Mapping[str, str]) -> Path:
+    try:
+        return given_path(environment.get("CW_SNAPSHOT_CONFIG", CONFIG_FILE))
+    except ValueError as error:
+        raise SettingsError(evidence=[f"CW_SNAPSHOT_CONFIG: {error}"]) from error
+
+
+def _flag(name: str) -> str:
+    return "--repo" if name == "repository" else "--" + name.replace("_", "-")
+
+
+def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
+    """Read a YAML configuration file. Return, by setting name, the unparsed value and where it stands in the
+    file, for error messages.
+    """
+    try:
+        check_file(path)
+        text = SETTINGS.read(path).decode()
+    except FileNotFoundError as error:
+        if required:
+            raise SettingsError(evidence=[f"{path}: does not exist"]) from error
+        return {}
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
+        raise SettingsError(evidence=[f"{path}: {why}"]) from error
+    from cw_snapshot.coordinator.config.strict_yaml import YamlError, key_lines, read_yaml
+
+    try:
+        root, values = read_yaml(text)
+    except YamlError as error:
+        evidence = [
+            ": ".join(map(str, [f"{path}:{line}" if line else path, *place, what]))
+            for line, place, what in error.mistakes
+        ]
+        raise SettingsError(evidence=evidence) from error
+    if values is None:
+        return {}
+    if not isinstance(values, dict):
+        raise SettingsError(
+            evidence=[f"{path}: is not a mapping: each line is NAME: VALUE, with a space after the colon"]
+        )
+    lines = key_lines(root)
+    return {str(name): (value, f"{path}:{lines.get(name, 1)}") for name, value in values.items()}
+
+
+def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
+    """Convert each setting's raw value to its type, and return the results by setting name. All invalid
+    values are reported in one error, each with the file, variable or flag that it came from.
+    """
+    found, mistakes = {}, []
+    for name, (value, source) in values.items():
+        if name not in _PARSERS:
+            mistakes.append(f"{source}: there is no setting {name!r}; the settings are {', '.join(_PARSERS)}")
+            continue
+        if value is None:
+            mistakes.append(
+                f"{source}: {name}: has no value (a lone ~ means none); write one, or leave {name} out"
+            )
+            continue
+        try:
+            found[name] = _PARSERS[name](value)
+        except (TypeError, ValueError) as error:
+            mistakes.append(f"{source}: {name}: {error}")
+    if mistakes:
+        raise SettingsError(evidence=first_errors(mistakes))
+    return found

@@ -1,0 +1,40 @@
+"""How a take or restore of one container finds the cache of its node's agent.
+
+Those run in the command's own process, whose settings need not be the agent's and name no node.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.state.directory import make_private_dir, read_json, write_json
+
+_FILE = "agent-cache.json"
+
+
+@dataclass(frozen=True, slots=True)
+class AgentCache:
+    """The cache of the agent that serves this machine's containers, with its node and cluster file."""
+
+    node: str
+    cluster: Path
+    cache: NodeCache
+
+    @staticmethod
+    def publish(settings: Settings, node: str | None) -> None:
+        """Describe a starting agent's cache in the state directory, or note that it has none."""
+        if not (node and settings.cluster and settings.cache_size):
+            (settings.state_dir / _FILE).unlink(missing_ok=True)
+            return
+        folder, cluster = NodeCache.of(node, settings).folder.absolute(), settings.cluster.absolute()
+        document = {"node": node, "cluster": str(cluster), "folder": str(folder), "size": settings.cache_size}
+        write_json(make_private_dir(settings.state_dir) / _FILE, document)
+
+    @classmethod
+    def find(cls, state_dir: Path) -> AgentCache | None:
+        if (found := read_json(state_dir / _FILE)) is None:
+            return None
+        return cls(found["node"], Path(found["cluster"]), NodeCache(Path(found["folder"]), found["size"]))

@@ -1,0 +1,266 @@
+"""A node's cache, with one folder (an *entry*) for each take. Entries of a job share objects by hard links.
+
+The agent and its workers use it at the same time; flock(2) on the folders keeps them apart. Nothing is
+synced, because every reader verifies what it gets.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from io import BufferedReader
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, other_writers, refuse_foreign_links
+from cw_snapshot.coordinator.state.directory import flocked, make_private_dir, write_json
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.pages import Bytes
+
+PIN = "pin.json"
+DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
+"""The names of the flag files in a cached snapshot's folder.
+
+- `durable`: the snapshot was committed in the repository.
+- `superseded`: a newer snapshot of the job was committed, so this one may be evicted.
+- `idle`: the job has left this node, so the snapshot may be evicted.
+- `partner`: the job did not run here, and this node only holds a second copy.
+"""
+_TOTAL = ".total"
+"""The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
+
+Space is added before it is used, so the total is never too low, whoever is killed. Without the file the cache
+is counted anew. It is deleted whenever an entry is opened or removed, which also takes in what older releases
+have written.
+"""
+_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests|listings)/[0-9a-f]{64}")
+_FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+
+
+class CacheFullError(CwError):
+    """The cache is full: it needs more than its {limit} MiB.
+
+    Fix: raise `cache_size`; docs/guides/failures.md says how much a job needs.
+    """
+
+    code = "cache-full"
+    exit_code = ExitCode.REFUSED
+
+
+def is_cacheable(name: str) -> bool:
+    """Return whether caches hold the repository object of this name."""
+    return _OBJECT.fullmatch(name) is not None
+
+
+def _file_name(name: str, form: re.Pattern[str]) -> str:
+    if not form.fullmatch(name):
+        raise UsageError(what=f"{name[:200]!r} can't name anything in a cache")
+    return name.replace("/", "_")
+
+
+class NodeCache:
+    """One node's cache of recent snapshots, with a folder for each take. Methods that write raise OSError or
+    CwError.
+
+    :param limit: the cache's maximum size in bytes.
+    """
+
+    def __init__(self, folder: Path, limit: int) -> None:
+        self.folder = folder
+        self.limit = limit
+
+    @classmethod
+    def of(cls, node: str, settings: Settings) -> NodeCache:
+        """Return a node's cache. It gets a folder of its own within `cache_dir`, which may hold
+        other files.
+        """
+        named = settings.cache_dir
+        return cls(named / f"cw-cache-{node}" if named else settings.state_dir / "cache", settings.cache_size)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the cache's lock, which is needed to add a take's folder, mark it complete or remove it, and
+        to reserve space.
+        """
+        refuse_foreign_links(self.folder)
+        if who := other_writers(make_private_dir(self.folder).lstat()):
+            raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
+        with flocked(self.folder, fcntl.LOCK_EX):
+            yield
+
+    def entry(self, job: str, name: str) -> CacheEntry:
+        return CacheEntry(self, self.folder / _file_name(job, _FOLDER) / _file_name(name, _FOLDER))
+
+    def entries(self, job: str | None = None) -> list[CacheEntry]:
+        pattern = "*" if job is None else _file_name(job, _FOLDER)
+        return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
+
+    def open(self, job: str, name: str) -> BufferedReader:
+        """Open a cached repository object, such as a pack, from whichever of a job's cached takes has it.
+
+        :raises FileNotFoundError: none has the object.
+        """
+        folder, file = self.folder / _file_name(job, _FOLDER), _file_name(name, _OBJECT)
+        for entry in sorted(os.listdir(folder)):  # much cheaper than `entries`
+            with suppress(FileNotFoundError, NotADirectoryError):
+                return (folder / entry / file).open("rb")
+        raise FileNotFoundError(f"{name} is not in the cache")
+
+    def used_bytes(self) -> int:
+        """Return the bytes in use, counting hard-linked objects once."""
+        return sum({s.st_ino: s.st_size for entry in self.entries() for _, s in entry.files()}.values())
+
+    def reserve(self, size: int) -> None:
+        """Add `size` bytes to the running total, evicting cached takes if they don't fit. The caller holds
+        the cache's lock, and creates a file of that size before it releases the lock.
+        """
+        total = b""
+        with suppress(FileNotFoundError):
+            total = (self.folder / _TOTAL).read_bytes()
+        used = int.from_bytes(total, "little")
+        if len(total) != 8 or used + size > self.limit:
+            used = self._make_room(size)
+        with os.fdopen(os.open(self.folder / _TOTAL, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write((used + size).to_bytes(8, "little"))
+
+    def forget_total(self) -> None:
+        """Make the next reservation count the cache's files. The caller holds the cache's lock."""
+        (self.folder / _TOTAL).unlink(missing_ok=True)
+
+    def _make_room(self, size: int) -> int:
+        """Evict cached takes until `size` more bytes fit, and return the bytes in use.
+
+        Those that were never marked complete go first, then those that a newer durable snapshot has replaced
+        or whose job has left this node. Others are never evicted.
+        """
+        spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
+        spare.sort(key=lambda entry: (entry.pinned, entry.name))
+        while (used := self.used_bytes()) + size > self.limit:
+            if not spare or size > self.limit:
+                raise CacheFullError(limit=self.limit >> 20)
+            spare.pop(0).remove()
+        return used
+
+
+class CacheEntry:
+    """The folder with the objects that a node caches for one take."""
+
+    def __init__(self, cache: NodeCache, folder: Path) -> None:
+        self._cache = cache
+        self.folder = folder
+        self.job, self.name = folder.parts[-2:]
+
+    def path(self, name: str) -> Path:
+        return self.folder / _file_name(name, _OBJECT)
+
+    def files(self) -> Iterator[tuple[str, os.stat_result]]:
+        with suppress(FileNotFoundError), os.scandir(self.folder) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):
+                    yield entry.name, entry.stat()
+
+    def objects(self) -> dict[str, int]:
+        """Return the size in bytes of each repository object (pack, index or manifest) in this take's cache
+        folder, by object name.
+        """
+        sizes = {name.replace("_", "/"): seen.st_size for name, seen in self.files()}
+        return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Create this take's cache folder if necessary, and protect it from removal within this context."""
+        with ExitStack() as held:
+            with self._cache.locked():
+                self._cache.forget_total()
+                make_private_dir(self.folder.parent)
+                held.enter_context(flocked(make_private_dir(self.folder), fcntl.LOCK_SH))
+            yield
+
+    @property
+    def busy(self) -> bool:
+        """Return whether some process is using this take's cache folder, within :meth:`in_use`. The caller
+        holds the cache's lock.
+        """
+        with suppress(BlockingIOError), flocked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            return False
+        return True
+
+    def put(self, name: str, data: Bytes) -> None:
+        """Add a repository object, such as a pack, to this take's cache folder. Call it within
+        :meth:`in_use`.
+        """
+        target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
+        try:
+            with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it
+                    self._cache.reserve(len(data))
+                    file.truncate(len(data))  # from now on it counts
+                file.write(data)
+            with flocked(
+                self._cache.folder, fcntl.LOCK_EX
+            ):  # a count during the rename could miss both names
+                partial.replace(target)
+        finally:
+            partial.unlink(missing_ok=True)
+
+    def link_existing(self, name: str, size: int) -> bool:
+        """Hard-link a repository object into this take's cache folder from that of another take of the same
+        job. Return whether this folder has it now.
+        """
+        for entry in [self, *self._cache.entries(self.job)]:
+            with suppress(FileNotFoundError, FileExistsError):
+                if entry.path(name).stat().st_size == size:
+                    if entry is not self:
+                        self.path(name).hardlink_to(entry.path(name))
+                    return True
+        return False
+
+    @property
+    def pinned(self) -> bool:
+        return (self.folder / PIN).exists()
+
+    def pin(self, document: dict[str, Any]) -> None:
+        """Write the pin file, which describes the cached snapshot, marks it complete on this node and
+        protects it from eviction. Call it within :meth:`in_use`.
+        """
+        with self._cache.locked():
+            self._cache.reserve(len(json.dumps(document, indent=1)) + 1)
+            write_json(self.folder / PIN, document, durable=False)
+
+    def read_pin(self) -> Any:
+        """Return the content of the pin file, which describes a completely cached snapshot: None if there is
+        no such file, {} if it is not valid JSON.
+        """
+        try:
+            return json.loads((self.folder / PIN).read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            return {}
+
+    @property
+    def flags(self) -> list[str]:
+        return [flag for flag in FLAGS if (self.folder / flag).exists()]
+
+    def set_flag(self, flag: str) -> None:
+        (self.folder / flag).touch(0o600)
+
+    def remove(self) -> None:
+        """Delete this take's cache folder. If a process is using it, delete only the pin file that marks it
+        complete. The caller holds the cache's lock.
+        """
+        (self.folder / PIN).unlink(missing_ok=True)
+        self._cache.forget_total()
+        if not self.busy:
+            shutil.rmtree(self.folder)
+            with suppress(OSError):
+                self.folder.parent.rmdir()

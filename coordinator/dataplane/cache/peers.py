@@ -1,0 +1,134 @@
+"""The server and client through which one node reads from another node's cache of snapshots.
+
+A client names a job and proves that it has the access key for that job's cached data, which only the
+coordinator hands out. Requests are encrypted. The requested packs and other objects are sent by sendfile(2),
+exactly as the repository stores them; the reader verifies them by hash.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import secrets
+import socket
+import struct
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.errors import CwError
+
+_HELLO = struct.Struct("10s64s")
+_VERSION = b"cw-cache 1"
+_RANGE = struct.Struct("<QQ")
+_READ, _HERE, _MISSING = range(3)
+_FRAME = 256
+_HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
+
+
+class CacheServer:
+    """Lets other nodes read this node's cache of snapshots over TCP, on a free port of `host`."""
+
+    def __init__(self, cache: NodeCache, host: str) -> None:
+        self._cache = cache
+        self._secret = secrets.token_bytes(32)
+        family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
+        self._listener = socket.create_server(
+            address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
+        )
+        self.port: int = self._listener.getsockname()[1]
+        self._acceptor = Acceptor(self._listener, self._serve, HANDSHAKE)
+        self._acceptor.start()
+
+    def close(self) -> None:
+        """Accept no more connections."""
+        self._listener.shutdown(socket.SHUT_RDWR)
+
+    def key(self, job: str) -> bytes:
+        return hmac.digest(self._secret, job.encode(), "sha256")
+
+    def _serve(self, link: socket.socket) -> None:
+        with suppress(ValueError, struct.error, CwError):
+            version, padded = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
+            if version != _VERSION:
+                return
+            job = padded.rstrip(b"\0").decode()
+            sealed = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
+            self._acceptor.trust(link)
+            with link:
+                while True:
+                    self._answer(link, sealed, job)
+
+    def _answer(self, link: socket.socket, sealed: EncryptedConnection, job: str) -> None:
+        request = bytes(sealed.receive()[1])
+        offset, length = _RANGE.unpack_from(request)
+        with suppress(FileNotFoundError), self._cache.open(job, request[_RANGE.size :].decode()) as file:
+            if offset + length <= os.fstat(file.fileno()).st_size:
+                sealed.send(_HERE, b"")
+                if length and link.sendfile(file, offset, length) != length:
+                    raise ConnectionError("the object has shrunk")
+                return
+        sealed.send(_MISSING, b"")
+
+
+def _receive(link: socket.socket, data: memoryview) -> memoryview:
+    at = 0
+    while at < len(data):
+        if not (got := link.recv_into(data[at:], 0, socket.MSG_WAITALL)):
+            raise ConnectionError("the other end has closed it")
+        at += got
+    return data
+
+
+class CachePeer:
+    """A client that reads one job's packs, indexes and manifests from another node's cache. Thread-safe.
+
+    :param key: the secret, in hex, with which that node's cache server grants access to this job's data.
+    """
+
+    def __init__(self, job: str, host: str, port: int, key: str) -> None:
+        self._job, self._address, self._key = job, (host, port), bytes.fromhex(key)
+        self._idle: list[tuple[socket.socket, EncryptedConnection]] = []
+        self.failed = False
+        """Whether the last request got no answer."""
+
+    def read(self, name: str, offset: int, buffer: memoryview) -> memoryview:
+        """Fill `buffer` with the bytes of a cached object from `offset` on, and return it.
+
+        :raises OSError: the node does not answer, or lacks these bytes.
+        """
+        link = None
+        try:
+            link, sealed = self._connection()
+            sealed.send(_READ, _RANGE.pack(offset, len(buffer)) + name.encode())
+            data = _receive(link, buffer) if sealed.receive()[0] == _HERE else None
+        except OSError as error:
+            self.failed = True
+            if link:
+                link.close()
+            raise ConnectionError("no answer from {} port {}: {}".format(*self._address, error)) from error
+        self.failed = False
+        self._idle.append((link, sealed))
+        if data is None:
+            raise FileNotFoundError(f"{name} is not in the cache")
+        return data
+
+    def _connection(self) -> tuple[socket.socket, EncryptedConnection]:
+        with suppress(IndexError):
+            return self._idle.pop()
+        link = socket.create_connection(self._address, _HANDSHAKE.total_seconds())
+        try:
+            link.sendall(_HELLO.pack(_VERSION, self._job.encode()))
+            sealed = EncryptedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
+        except OSError:
+            link.close()
+            raise
+        # Python's timeouts make a socket non-blocking, and MSG_WAITALL would then return small pieces.
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _STALLED.seconds, 0))
+        return link, sealed
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop()[0].close()

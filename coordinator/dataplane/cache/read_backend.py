@@ -1,0 +1,203 @@
+"""Reading a repository from the nearest source: this node's cache, those of its peers, the store."""
+
+from __future__ import annotations
+
+import json
+import threading
+from base64 import b64decode
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.dataplane.cache.peers import CachePeer
+from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, listing_of
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend, StoredObject
+from cw_snapshot.storage.errors import ObjectMissingError
+from cw_snapshot.storage.pages import Bytes
+
+_STORE = ""
+"""The name that stands for the store in a list of the nodes from which an object can be read."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheLocations:
+    """Which nodes cache each pack, index and manifest of a job's snapshots, and how to reach those nodes'
+    caches. Serialisable as JSON.
+    """
+
+    job: str
+    peers: dict[str, tuple[str, int, str]] = field(repr=False)
+    """By node name: the host and port of the node's cache server, and the secret that grants access to this
+    job's data there.
+    """
+    objects: dict[str, tuple[int, list[str]]]
+    """By object name: its size in bytes, and the nodes that cache it."""
+    small: dict[str, str] = field(default_factory=dict, repr=False)
+    """The content of the repository's config, keys and commits, by object name, in base64. They are small
+    enough to be passed along instead of fetched.
+    """
+    whole: bool = False
+    """Whether these locations cover every object that a restore needs, so that listing objects need not ask
+    the store.
+    """
+    listings: list[str] = field(default_factory=list)
+    """The names of those `objects` that list a share's packs. The packs are where their listing is."""
+
+    def with_shares(
+        self, shares: Iterable[HeldShare], peers: Mapping[str, tuple[str, int, str]]
+    ) -> CacheLocations:
+        """Return these locations and those of `shares`.
+
+        :param peers: as the field of that name, for at least the nodes that hold these shares.
+        """
+        objects, listings, reached = dict(self.objects), dict.fromkeys(self.listings), dict(self.peers)
+        for share in shares:
+            objects |= {name: (size, share.nodes) for name, size in share.objects.items()}
+            listings[listing_of(share.objects)] = None
+            reached |= {node: peers[node] for node in share.nodes}
+        return replace(self, peers=reached, objects=objects, listings=list(listings))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the arguments of the constructor. Older agents know all but `listings`."""
+        return {key: value for key, value in asdict(self).items() if value or key != "listings"}
+
+
+class NearestFirstBackend(ForwardingBackend):
+    """A backend that reads from this node's cache, then from other nodes' caches, then from the store.
+
+    Writes go straight to the store.
+
+    :param node: this node, whose cache is `own`.
+    """
+
+    def __init__(self, url: str, where: CacheLocations, node: str = "", own: NodeCache | None = None) -> None:
+        super().__init__(url)
+        self.where = where
+        self._node, self._own = node, own
+        self._small = {name: b64decode(text) for name, text in where.small.items()}
+        self._sizes = {name: size for name, (size, _) in where.objects.items()}
+        self._sizes |= {name: len(data) for name, data in self._small.items()}
+        self._holders = {name: nodes for name, (_, nodes) in where.objects.items()}
+        self._unread, self._listing_lock = list(where.listings), threading.Lock()
+        self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
+        self._only: Sequence[str] = ()
+        self._lock = threading.Lock()
+        self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
+
+    def cached_objects(self) -> Mapping[str, int]:
+        """Return the size in bytes of each object that the caches should have, by name.
+
+        :raises CwError: a share's listing can't be read.
+        """
+        with self._listing_lock:
+            while self._unread:
+                listing = self._unread.pop()
+                for name, size in json.loads(bytes(self.get_range(listing))).items():
+                    self._sizes[name] = size
+                    self._holders[name] = [*self._holders.get(name, ()), *self._holders[listing]]
+        return self._sizes
+
+    def _learn_of(self, name: str) -> None:
+        """Read the listings if `name` is that of a pack, or the start of one. The packs of a listing that
+        can't be read will come from the store.
+        """
+        while name.startswith(layout.PACKS):
+            with suppress(CwError):
+                self.cached_objects()
+                return
+
+    def head(self, name: str) -> int | None:
+        self._learn_of(name)
+        if name in self._sizes:
+            return self._sizes[name]
+        # Readers can do without these two, and must not wait for a store that the caches stand in for.
+        if name.startswith(layout.LOCATIONS) and self.where.whole:
+            return None
+        if name.startswith(layout.METADATA) and self.where.objects:
+            return None
+        return super().head(name)
+
+    def list(self, prefix: str) -> Iterator[StoredObject]:
+        if not self.where.whole:
+            return super().list(prefix)
+        self._learn_of(prefix or layout.PACKS)
+        sizes = self._sizes.copy()  # another thread may be reading the listings
+        return (StoredObject(name, size, 0) for name, size in sizes.items() if name.startswith(prefix))
+
+    def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        return self._get(name, offset, length, None)
+
+    def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
+        return self._get(name, offset, len(buffer), buffer)
+
+    @property
+    def read_size(self) -> int:
+        return WHOLE_PACK
+
+    def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
+        if name in self._small:
+            return self._small[name][offset:][:length]
+        error: CwError = ObjectMissingError(name=name, store="the caches")
+        evidence = []
+        for source in self._only or self._sources(name):
+            try:
+                if source == _STORE and buffer:
+                    kind, data = "store", self._store().get_range_into(name, offset, buffer)
+                elif source == _STORE:
+                    kind, data = "store", super().get_range(name, offset, length)
+                else:
+                    kind = "cache" if source == self._node else "peers"
+                    data = self._cached(source, name, offset, length, buffer)
+            except OSError as failure:
+                evidence.append(f"the cache of {source}: {failure}")
+            except CwError as failure:
+                error = failure
+            else:
+                with self._lock:
+                    self.source_bytes[kind] += len(data)
+                return data
+        error.evidence += evidence
+        raise error
+
+    def replicas(self, name: str) -> Iterator[Backend]:
+        for source in self._sources(name):
+            view = copy(self)
+            view._only = [source]
+            yield view
+
+    def _sources(self, name: str) -> Sequence[str]:
+        self._learn_of(name)
+        nodes = sorted(dict.fromkeys(self._holders.get(name, ())), key=lambda node: node != self._node)
+        silent = [node for node in nodes if self._peers[node].failed]
+        return [*(node for node in nodes if node not in silent), _STORE, *silent]
+
+    def _cached(
+        self, node: str, name: str, offset: int, length: int | None, buffer: memoryview | None
+    ) -> Bytes:
+        size = self._sizes[name]
+        length = max(0, size - offset) if length is None else length
+        data = buffer or np.empty(length, np.uint8).data
+        if node == self._node and self._own:
+            with self._own.open(self.where.job, name) as file:
+                file.seek(offset)
+                if file.readinto(data) != length:
+                    raise OSError(f"{name} is truncated")
+        else:
+            self._peers[node].read(name, offset, data)
+        # Readers of packs verify each chunk, and turn to `replicas`.
+        addressed = length == size and not name.startswith(layout.PACKS)
+        if addressed and layout.content_digest(data) != layout.digest_of(name):
+            raise OSError(f"{name} is damaged")
+        return data
+
+    def close(self) -> None:
+        for peer in self._peers.values():
+            peer.close()

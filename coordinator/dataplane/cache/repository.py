@@ -1,0 +1,59 @@
+"""The repository that a recovery restores from: it can also tell each node which caches hold its tree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, names_for_restore
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.manifest import ManifestRef
+
+
+class CachedRepository(Repository):
+    """A repository that also knows which nodes cache each snapshot.
+
+    :param whole: by snapshot id, for those that can be restored without the store's index: the repository's
+        config, and the objects that the snapshot's pin names.
+    :param others: the objects that any pin names.
+    :param shares: those of all cached snapshots.
+    """
+
+    def __init__(
+        self,
+        backend: NearestFirstBackend,
+        opened: Repository,
+        whole: Mapping[str, CacheLocations],
+        others: CacheLocations,
+        shares: Iterable[HeldShare],
+    ) -> None:
+        super().__init__(backend, opened.config, opened.opened_by)
+        self._whole, self._others, self._peers = dict(whole), others, backend.where.peers
+        self._shares = {name: share for share in shares for name in share.objects}
+
+    def cache_locations(self, snapshot: str, tree: ManifestRef, *, knows_shares: bool) -> CacheLocations:
+        """Return where the node that restores one tree finds its objects.
+
+        :param knows_shares: false for an agent of an older release. It reads such a snapshot from the store.
+        """
+        where = self._whole.get(snapshot, self._others)
+        if where.whole and where.objects:  # pinned by an index
+            return where
+        if not knows_shares:
+            return self._others
+        shares = [self._shares.get(name) for name in names_for_restore(tree)]
+        whole = where.whole and all(share and share.complete for share in shares)
+        return replace(where, whole=whole).with_shares(filter(None, shares), self._peers)
+
+    def is_cached(self, snapshot: str) -> bool:
+        """Return whether a snapshot is restored by what the caches know, without the store's index."""
+        return snapshot in self._whole
+
+    def use_store_index(self, snapshot: str) -> bool:
+        """From now on, let the nodes search the store's chunk index for a durable snapshot's chunks. Return
+        False if that was so already.
+
+        What the caches know is never updated, and may name packs that a prune has replaced.
+        """
+        return self._whole.pop(snapshot, None) is not None

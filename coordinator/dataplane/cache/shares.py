@@ -1,0 +1,74 @@
+"""A tree's *share* of a cached snapshot: its manifest, its locations, and the packs that those list.
+
+The names of the packs are in a *listing*, an object that only caches hold. So the coordinator handles a few
+names for each tree, however large the tree is, and the agents need no key to the repository.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.format.manifest import ManifestRef
+
+LISTINGS = "listings/"
+Share = dict[str, int]
+"""The size in bytes of each object of a share that is not a pack, by name. One of them is the listing."""
+
+
+@dataclass(slots=True)
+class HeldShare:
+    """A tree's share, and the nodes that have pinned it."""
+
+    objects: Share
+    nodes: list[str] = field(default_factory=list)
+    complete: bool = False
+    """Whether at least one of these nodes has all its objects."""
+
+
+def write_share(entry: CacheEntry, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
+    """Put the listing of a tree that was just stored in `entry` beside it, and return the tree's share.
+
+    :param packs: the size in bytes of each pack in the tree's locations, by name.
+    """
+    data = json.dumps(packs, sort_keys=True, separators=(",", ":")).encode()
+    entry.put(listing := LISTINGS + layout.content_digest(data), data)
+    names = (listing, layout.manifest_name(ref.digest), *ref.shortcuts)
+    return {name: entry.path(name).stat().st_size for name in names}
+
+
+def listing_of(share: Share) -> str:
+    """Return the name of the object that lists a share's packs."""
+    return next(name for name in share if name.startswith(LISTINGS))
+
+
+def is_complete(entry: CacheEntry, share: Share, present: Mapping[str, int]) -> bool:
+    """Return whether `entry`, whose objects have the sizes `present`, has all of a share."""
+    listing = listing_of(share)
+    with suppress(OSError):
+        data = entry.path(listing).read_bytes()
+        if layout.content_digest(data) == layout.digest_of(listing):
+            return all(present.get(name) == size for name, size in (share | json.loads(data)).items())
+    return False
+
+
+def names_for_restore(ref: ManifestRef) -> list[str]:
+    """Return one object's name for each share that holds chunks of this tree: its own, and its group's."""
+    return [layout.manifest_name(ref.digest), *map(layout.locations_name, ref.peers)]
+
+
+def partners(nodes: Iterable[str]) -> dict[str, str]:
+    """Return the node that keeps the second copy of each node's shares: the next one, in a ring."""
+    ring = list(nodes)
+    return dict(zip(ring, [*ring[1:], *ring[:1]], strict=True))
+
+
+def commit_keepers(nodes: Collection[str]) -> list[str]:
+    """Return the nodes whose pins hold the commit: three that are far apart, or all of fewer. The commit
+    names every tree, so a copy on each node would grow with the square of their number.
+    """
+    return list(nodes)[:: max(1, len(nodes) // 3)][:3]

@@ -1,0 +1,140 @@
+"""The backend of a take that writes a tree to the node's cache first, and uploads it in the background."""
+
+from __future__ import annotations
+
+import mmap
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, suppress
+
+from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
+from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry, is_cacheable
+from cw_snapshot.coordinator.dataplane.cache.shares import Share, write_share
+from cw_snapshot.coordinator.host.thread_priority import yield_to_job
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.pages import Bytes
+
+_POLL_SECONDS = 0.1
+
+
+class CacheDamagedError(CwError):
+    """The cached file {path} was damaged or deleted before its upload.
+
+    Fix: check the disk or memory behind `cache_dir`, and take again.
+    """
+
+    code = "cache-damaged"
+    exit_code = ExitCode.INTEGRITY
+
+
+class WriteBehindBackend(ForwardingBackend):
+    """The storage backend through which a take stores one tree: it writes each object to the node's cache,
+    and uploads it to the store in the background.
+
+    Unlike with other backends, a written object is sure to be in the store only once :meth:`drain` returns.
+
+    An index or manifest is uploaded only after all packs that were written before it. After a write to the
+    cache has failed, packs go straight to the store.
+
+    :param uploads: the most uploads at once. A thread is started only while all others are busy.
+    """
+
+    def __init__(self, url: str, entry: CacheEntry, uploads: int) -> None:
+        super().__init__(url)
+        self.entry = entry
+        self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
+        self._target = self._store().with_cancellation(self._closed.is_set)
+        self._pool = ThreadPoolExecutor(uploads, "cw-behind", initializer=yield_to_job)
+        self._uploads: dict[Future[None], int] = {}
+        self._failures: list[Exception] = []
+        self.troubles: list[str] = []
+        """The errors that kept objects out of the cache."""
+        self._try_cache(lambda: self._held.enter_context(entry.in_use()))
+
+    def _try_cache(self, action: Callable[[], object]) -> bool:
+        try:
+            if not self.troubles:
+                action()
+                return True
+        except (OSError, CwError) as error:
+            self.troubles.append(error.message if isinstance(error, CwError) else str(error))
+        return False
+
+    def put(self, name: str, data: Bytes) -> None:
+        cached = is_cacheable(name) and self._try_cache(lambda: self.entry.put(name, data))
+        if self.troubles and self._failures:  # it can be neither recoverable nor durable
+            raise self._failures[0]
+        if not name.startswith(layout.PACKS):
+            kept = bytes(data)
+            self._enqueue(lambda: self._target.put(name, kept), len(kept), in_order=True)
+        elif cached:
+            self.upload_cached(name, layout.content_digest(data), len(data))
+        else:
+            super().put(name, data)
+
+    def upload_cached(self, name: str, digest: str, size: int) -> None:
+        """Upload in the background a pack that is in `entry`, and whose content must have this digest."""
+        self._enqueue(lambda: self._target.put(name, self._read(name, digest)), size, in_order=False)
+
+    def _read(self, name: str, digest: str) -> memoryview:
+        """Map a cached pack and verify it. Copies of the packs in flight would exceed the memory budget."""
+        with suppress(OSError, ValueError), self.entry.path(name).open("rb") as file:  # ValueError: empty
+            data = memoryview(
+                mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
+            )
+            if layout.content_digest(data) == digest:
+                return data
+        raise CacheDamagedError(path=self.entry.path(name))
+
+    def share(self, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
+        """List the packs of the finished tree `ref` in the cache, and return its share. That is empty if the
+        cache has failed.
+        """
+        share: Share = {}
+        self._try_cache(lambda: share.update(write_share(self.entry, ref, packs)))
+        return share
+
+    def delete(self, name: str) -> None:
+        def delete() -> None:
+            with suppress(StoreError):  # an interim index, which a prune can merge
+                self._store().delete(name)
+
+        if is_cacheable(name):
+            with suppress(OSError):
+                self.entry.path(name).unlink()
+        self._enqueue(delete, 0, in_order=True)
+
+    def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
+        def run() -> None:
+            wait(earlier)
+            try:
+                if not self._failures and not self._closed.is_set():
+                    action()
+            except Exception as error:
+                self._failures.append(error)
+
+        with self._lock:
+            earlier = [upload for upload in self._uploads if not upload.done()] if in_order else []
+            self._uploads[self._pool.submit(run)] = size
+
+    def drain(self, progress: Callable[[int, int], None]) -> None:
+        """Wait until the store has everything, or raise the first error of an upload.
+
+        :param progress: gets bytes done and total bytes; may raise to end the wait.
+        """
+        total = sum(self._uploads.values())
+        left = set(self._uploads)
+        while (left := wait(left, _POLL_SECONDS).not_done) and not self._failures:
+            progress(total - sum(self._uploads[upload] for upload in left), total)
+        if self._failures:
+            raise self._failures[0]
+
+    def close(self) -> None:
+        """Give up the remaining uploads, without waiting for the store."""
+        self._closed.set()
+        self._pool.shutdown(wait=False)
+        self._held.close()

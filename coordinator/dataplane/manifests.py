@@ -1,0 +1,68 @@
+"""Opening a tree of a snapshot for reading, with validation of its manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from cw_snapshot.snapshot.files.container.changes_format import streams_of
+from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
+from cw_snapshot.snapshot.files.libraries.take import KEY as LIBRARY_COPIES
+from cw_snapshot.snapshot.gpu.arenas import stream_name
+from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
+from cw_snapshot.snapshot.images.metadata.schema import find_problem
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.backends.layout import manifest_name
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
+from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.read.reader import TreeReader, load_metadata
+
+
+def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
+    """Open a reader for one tree of a snapshot, and validate the metadata in its manifest.
+
+    :raises UnsupportedFormatError: a newer version of cw-snapshot wrote the tree.
+    :raises IntegrityError: the manifest can't be trusted.
+    """
+    reader, name = TreeReader(repository, ref), manifest_name(ref.digest)
+    _check_metadata(reader.metadata, name)
+    files = {name for name, stream in reader.streams.items() if stream.size is not None}
+    records = [*reader.metadata["files"], *reader.metadata.get("closed_files", ())]
+    carried = {file.get("carried", "") for file in records} - {""}
+    carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
+    carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
+    if absent := sorted((carried | streams_of(reader.metadata)) - files):
+        raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")
+    for arena in reader.metadata.get("gpu", {}).get("arenas", ()):
+        stream = reader.streams.get(wanted := stream_name(arena["pid"], arena["uuid"]))
+        if stream is None or stream.size != arena["bytes"]:
+            raise ManifestDamagedError(name=name, what=f"the stream {wanted} is missing or has another size")
+    return reader
+
+
+def metadata_of_trees(repository: Repository, commit: Commit) -> list[Mapping[str, Any]]:
+    """Return the validated metadata of each tree of a snapshot. Raises what `open_tree` does."""
+
+    def read(node: NodeManifest) -> Mapping[str, Any]:
+        metadata = load_metadata(repository, node.ref)
+        _check_metadata(metadata, manifest_name(node.digest))
+        return metadata
+
+    pool = ThreadPoolExecutor(REQUEST_THREADS)
+    try:
+        return list(pool.map(read, commit.nodes))
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _check_metadata(metadata: Mapping[str, Any], name: str) -> None:
+    schema = str(metadata.get("schema"))
+    if schema not in (SCHEMA, CONTAINER_SCHEMA):
+        raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
+    if fault := find_problem(metadata):
+        if fault.unknown:
+            raise UnsupportedFormatError(name=name, found=f"{schema} with {fault.what}", supported=SCHEMA)
+        raise ManifestDamagedError(name=name, what=fault.what)

@@ -1,0 +1,59 @@
+"""The program of a page worker: it runs the one task that its parent sends.
+
+python -I -m cw_snapshot.coordinator.dataplane.page_workers.main FD PARENT
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NoReturn
+
+from cw_snapshot._system.libc import LIBC
+from cw_snapshot.coordinator.dataplane.page_workers.messages import (
+    Assignment,
+    ParentLink,
+    TaskDone,
+    TaskFailed,
+)
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
+from cw_snapshot.coordinator.host.signals import ignore_signals
+from cw_snapshot.errors import CwError, InternalError
+from cw_snapshot.legacy.connection import ReleasedConnection
+from cw_snapshot.legacy.module_names import present_name
+
+_PR_SET_PDEATHSIG = 1
+
+
+def main(fd: int, parent_pid: int, started_as: str) -> NoReturn:
+    """:param started_as: the name by which the parent has started this module."""
+    LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if os.getppid() != parent_pid:
+        os._exit(1)
+    ignore_signals()  # the parent decides what they mean
+    Path("/proc/self/comm").write_text("cw-pages")
+    forbid_core_dumps()
+    has_released_parent = present_name(started_as) != started_as
+    connection = ReleasedConnection(fd) if has_released_parent else Connection(fd)
+    parent = ParentLink(connection)
+    last: TaskDone[object] | TaskFailed
+    try:
+        assignment: Assignment = connection.recv()
+        os.environ.update(assignment.variables)
+        last = TaskDone(assignment.task.run(parent))
+    except (CwError, OSError) as error:
+        last = TaskFailed(error)
+    except Exception as error:  # it might not survive pickling
+        last = TaskFailed(InternalError(what=f"{type(error).__name__}: {error}"))
+    with suppress(OSError):
+        parent.tell(last)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]), __spec__.name)

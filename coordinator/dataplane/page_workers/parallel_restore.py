@@ -1,0 +1,134 @@
+"""Restoring a tree's pages with page workers for its large streams."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+
+from cw_snapshot.coordinator.config.open_repository import repository_url
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.process import (
+    LEAST_SHARE,
+    MOST_THREADS,
+    PROCESS_BYTES,
+    PageWorker,
+    needs_worker,
+)
+from cw_snapshot.coordinator.dataplane.page_workers.restore_task import RestoreTask
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import PageSink
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
+from cw_snapshot.storage.read.prefetch import Prefetcher
+from cw_snapshot.storage.read.read_plan import page_runs
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.read.tree_parts import divide
+
+Progress = Callable[[int, int], None]
+
+
+class ParallelRestore:
+    """Writes a tree's pages: those of its large streams in worker processes, one for each, and meanwhile the
+    others in this one. The workers divide the threads and the downloads.
+
+    :param memory: the bytes that the workers may use together.
+    :param open_caches: opens a worker's backend; None for the store of `settings`.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        reader: TreeReader,
+        ref: ManifestRef,
+        settings: Settings,
+        memory: int,
+        open_caches: Callable[[], Backend] | None,
+    ) -> None:
+        self._memory, self._open_caches = memory, open_caches
+        self.source_bytes: Counter[str] = Counter()
+        """The bytes that the workers have read from each kind of source, in a restore from the caches."""
+        self._repository, self._reader, self._ref, self._settings = repository, reader, ref, settings
+        self._most_workers = min(settings.threads, settings.upload_limit, memory // LEAST_SHARE)
+        self._done: dict[int, int] = {}
+        self._lock = threading.Lock()
+
+    def is_large(self, name: str) -> bool:
+        """Return whether workers write this stream, so that it must not be prefetched."""
+        return self._most_workers > 0 and needs_worker(self._bytes(name), self._settings)
+
+    def restore_pages(
+        self, sinks: Mapping[str, PageSink], progress: Progress, prefetcher: Prefetcher | None
+    ) -> None:
+        """As `TreeReader.restore_pages`. No worker is left when this returns or raises.
+
+        :raises PageWorkerDiedError: a worker has ended before its pages were written.
+        """
+        large = {name: sink for name, sink in sinks.items() if self.is_large(name)}
+        small = {name: sink for name, sink in sinks.items() if name not in large}
+        here = partial(
+            self._reader.restore_pages,
+            small,
+            threads=self._settings.threads,
+            prefetcher=prefetcher,
+            downloads=0 if large else self._settings.upload_limit,
+            memory=self._memory,
+        )
+        if not large:
+            here(progress=progress)
+            return
+        monitor, total = PipelineMonitor(), sum(map(self._bytes, sinks))
+
+        def count(number: int, done: int, _: int = 0) -> None:
+            monitor.check()
+            with self._lock:
+                self._done[number] = done
+                progress(sum(self._done.values()), total)
+
+        tasks = self._tasks(large)
+        work = [partial(here, progress=partial(count, 0))]
+        work += [partial(self._run, task, partial(count, n), monitor) for n, task in enumerate(tasks, 1)]
+        with suppress(StoppedError):  # another thread has seen the first error before this one
+            run_workers(monitor, work, lambda: lambda one: one(), name="cw-parts", threads=len(work))
+        if monitor.failure is not None:
+            raise monitor.failure
+
+    def _bytes(self, name: str) -> int:
+        return int(self._reader.streams[name].extents["pages"].sum()) * PAGE_SIZE
+
+    def _tasks(self, large: Mapping[str, PageSink]) -> list[RestoreTask]:
+        """Write the zero pages of the large streams, and return the tasks that write the rest."""
+        destinations = {}
+        self._done[-1] = 0
+        for name, sink in large.items():
+            data, zeros = page_runs(self._reader.streams[name].extents)
+            destinations[name] = sink.destinations(data)
+            if len(zeros):
+                sink.zero(zeros)
+                self._done[-1] += int(zeros[:, 1].sum())
+        workers, settings = min(len(large), self._most_workers), self._settings
+        threads, downloads = min(MOST_THREADS, settings.threads // workers), settings.upload_limit // workers
+        opener = self._open_caches or partial(open_backend, repository_url(settings), known_to_work=True)
+        config, memory = self._repository.config, self._memory // workers - PROCESS_BYTES
+        return [
+            RestoreTask(part, destinations, opener, config, threads, downloads, memory)
+            for part in divide(self._reader, self._ref, list(large), workers)
+        ]
+
+    def _run(self, task: RestoreTask, count: Callable[..., None], monitor: PipelineMonitor) -> None:
+        descriptors = {one.fd for several in task.destinations.values() for one in several}
+        try:
+            worker = PageWorker(", ".join(task.destinations), descriptors)
+        except OSError:  # a limit on tasks or memory
+            task.write(self._repository, count)
+            return
+        with worker:
+            sources = worker.run(task, count, monitor.check)
+        with self._lock:
+            self.source_bytes.update(sources)

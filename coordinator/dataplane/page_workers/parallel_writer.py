@@ -1,0 +1,215 @@
+"""A tree's writer that has page workers store its large streams."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial, reduce
+
+from cw_snapshot.coordinator.config.open_repository import repository_url
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.budgeted_writer import MemorySharingWriter
+from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.dataplane.page_workers.process import (
+    LEAST_SHARE,
+    MOST_THREADS,
+    PROCESS_BYTES,
+    PageWorker,
+    needs_worker,
+)
+from cw_snapshot.coordinator.dataplane.page_workers.store_task import (
+    AllRead,
+    CacheFailed,
+    ClaimsWanted,
+    PackCached,
+    RangeRead,
+    StoreStatus,
+    StoreTask,
+    WorkerShare,
+)
+from cw_snapshot.coordinator.host import thread_priority
+from cw_snapshot.errors import InternalError
+from cw_snapshot.snapshot.memory.page_file import PageFile
+from cw_snapshot.snapshot.memory.pages import ProcessPages
+from cw_snapshot.snapshot.memory.ranges import Ranges
+from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
+from cw_snapshot.storage.pages import Run
+from cw_snapshot.storage.write.stats import WriteStats
+from cw_snapshot.storage.write.stream_writer import WriterSizes
+
+
+class ParallelWriter(MemorySharingWriter):
+    """A `TreeWriter` that stores each large stream in a worker process. The workers and this process divide
+    the memory evenly, and the workers divide the threads and the uploads. Where those don't suffice for all
+    large streams, the rest wait for a worker to end.
+
+    :param memory: bytes for the buffers of all processes, and for the workers themselves.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        broker: ChunkBroker,
+        settings: Settings,
+        *,
+        memory: int,
+        progress: Callable[[WriteStats], None],
+        restorable: bool = True,
+    ) -> None:
+        self._settings, self._report, self._claims = settings, progress, broker
+        self._config = repository.config
+        self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
+        self._limit = self._allowed = memory
+        self._most_workers = max(0, min(settings.threads, settings.upload_limit, memory // LEAST_SHARE - 1))
+        self._room = threading.Semaphore(self._most_workers)
+        self._large: set[str] = set()
+        """The streams for workers that are not stored yet."""
+        self._held: dict[str, int] = {}
+        """The most bytes that each running worker can be using."""
+        self._counts: dict[str, WriteStats] = {}
+        self._dividing, self._counting = threading.RLock(), threading.Lock()
+        super().__init__(
+            repository,
+            broker,
+            threads=settings.threads,
+            memory=memory,
+            compression=settings.compression,
+            progress=partial(self._count, ""),
+            worker_init=thread_priority.yield_to_job,
+            sizes=WriterSizes(uploaders=settings.upload_limit),
+            restorable=restorable,
+        )
+
+    @property
+    def stats(self) -> WriteStats:
+        return reduce(WriteStats.plus, list(self._counts.values()), WriteStats())
+
+    @property
+    def buffer_bytes(self) -> int:
+        with self._dividing:
+            return super().buffer_bytes + sum(self._held.values())
+
+    def resize(self, memory: int) -> None:
+        with self._dividing:
+            self._allowed = min(memory, self._limit)
+            super().resize(self._share)
+
+    def expect(self, streams: Iterable[tuple[str, PageSource]]) -> None:
+        """Choose those of the named sources that go to workers. Call it before they are added, so that the
+        first worker leaves the others their shares.
+        """
+        with self._dividing:
+            for name, source in streams:
+                possible = self._most_workers and isinstance(source, ProcessPages | FileBytes)
+                if possible and needs_worker(sum(nbytes for _, nbytes in source.runs()), self._settings):
+                    self._large.add(name)
+            self.resize(self._allowed)
+
+    def add_stream(
+        self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0
+    ) -> None:
+        if name not in self._large:
+            super().add_stream(name, source, lane, size, begin=begin)
+            return
+        assert isinstance(source, ProcessPages | FileBytes)
+        with self._monitor.reporting(), self._room, ExitStack() as stack:
+            self._monitor.check()
+            stack.callback(self._release, name)
+            pages = source.open_page_file()
+            stack.callback(os.close, pages.fd)
+            try:
+                worker = stack.enter_context(PageWorker(name, [pages.fd]))
+            except OSError:  # a limit on tasks or memory
+                super().add_stream(name, source, lane, size, begin=begin)
+                return
+            rest = Ranges.of(source.runs()) - Ranges.of(pages.ranges)
+            super().add_stream(name, _SomePages(source, rest.runs()), lane, size)
+            was_read = source.was_read if isinstance(source, ProcessPages) else None
+            task = self._task(pages, begin, report_reads=was_read is not None)
+            handle = partial(self._handle, name, source, was_read)
+            stored, stats = worker.run(task, handle, self._monitor.check)
+            self._count(name, stats)
+            self.add_stored_stream(replace(stored, name=name, size=size))
+
+    @property
+    def _workers(self) -> int:
+        return min(len(self._large), self._most_workers)
+
+    @property
+    def _share(self) -> int:
+        return self._allowed // (self._workers + 1)
+
+    def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
+        settings, workers, behind = self._settings, self._workers, self._behind
+        return StoreTask(
+            pages,
+            begin,
+            report_reads,
+            repository_url(settings),
+            self._config,
+            behind.entry if behind and not behind.troubles else None,
+            settings.compression,
+            threads=min(MOST_THREADS, settings.threads // workers),
+            uploads=settings.upload_limit // workers,
+            memory=self._limit,
+        )
+
+    def _handle(
+        self, name: str, source: PageSource, was_read: Callable[[int, int], None] | None, message: object
+    ) -> object:
+        match message:
+            case ClaimsWanted(ids):
+                return self._claims.claim(ids)
+            case StoreStatus(stats, buffer_bytes):
+                self._count(name, stats)
+                with self._dividing:
+                    memory = self._share - PROCESS_BYTES
+                    self._held[name] = PROCESS_BYTES + max(memory, buffer_bytes)
+                    return WorkerShare(memory, thread_priority.job_waits(), self._workers)
+            case IndexedPack():
+                self.add_stored_pack(message)
+            case RangeRead(start, end) if was_read:
+                was_read(start, end)
+            case AllRead():
+                source.finish()
+            case PackCached(pack, digest, size) if self._behind:
+                self._behind.upload_cached(pack, digest, size)
+            case CacheFailed(why) if self._behind:
+                self._behind.troubles.append(why)
+            case _:
+                raise InternalError(what=f"a page worker sent {type(message).__name__}")
+        return None
+
+    def _count(self, name: str, stats: WriteStats) -> None:
+        with self._counting:
+            self._counts[name] = stats
+            self._report(self.stats)
+
+    def _release(self, name: str) -> None:
+        with self._dividing:
+            self._large.remove(name)
+            self._held.pop(name, None)
+            self.resize(self._allowed)
+
+
+@dataclass(frozen=True)
+class _SomePages:
+    """The pages that a source's worker can't read: those copied in the pause, or a file's padded last."""
+
+    source: PageSource
+    ranges: Sequence[Run]
+
+    def runs(self) -> Sequence[Run]:
+        return self.ranges
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        self.source.read_into(start, buffer)
+
+    def finish(self) -> None:
+        """Do nothing: the source is finished when its worker has read the rest."""

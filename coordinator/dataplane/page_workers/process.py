@@ -1,0 +1,128 @@
+"""Starting a page worker, answering it, and ending it.
+
+A worker is a new program and not a fork, because its parent has threads, and descriptors such as locks and
+the guard's pipe that must close when the parent dies. It inherits only those that it is given.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Self, TypeVar, cast
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.messages import (
+    Assignment,
+    TaskDone,
+    TaskFailed,
+    WorkerTask,
+)
+from cw_snapshot.errors import CwError, ExitCode
+
+T = TypeVar("T")
+
+MOST_THREADS = 8
+"""The most threads of a worker that hash and compress, or decode. More would wait for its GIL."""
+PROCESS_BYTES = 96 << 20
+"""The memory of a worker without its buffers: Python, numpy and an S3 client."""
+LEAST_SHARE = 256 << 20
+"""The least memory for which a worker is started."""
+STATUS_SECONDS = 0.1
+"""How often a worker reports its progress, and its parent checks whether it is still needed."""
+_DEFAULT_SIZE = 2 << 30
+"""Starting a worker costs up to a second of CPU time, which is about what storing half of this costs."""
+_PROGRAM = ("-I", "-m", "cw_snapshot.coordinator.dataplane.page_workers.main")
+_EXIT_SECONDS = 1.0
+
+
+class PageWorkerDiedError(CwError):
+    """The worker process for {stream} (pid {pid}) {how}.
+
+    Fix: if the kernel's log shows that it ran out of memory, lower `--limit-memory`. Otherwise try again;
+    the setting `page_worker_size: 0` does without such processes.
+    """
+
+    code = "page-worker-died"
+    exit_code = ExitCode.ABORTED
+
+
+def needs_worker(nbytes: int, settings: Settings) -> bool:
+    """Return whether a stream of this size is worth a process of its own."""
+    if settings.page_worker_size is None:
+        return settings.threads > MOST_THREADS and nbytes >= _DEFAULT_SIZE
+    return 0 < settings.page_worker_size <= nbytes
+
+
+class PageWorker:
+    """One worker process. Use it as a context manager, in the thread that created it: the kernel kills the
+    worker when that thread ends.
+
+    :param stream: what it works on, for errors.
+    :param descriptors: those that it inherits.
+    :raises OSError: no process can be started.
+    """
+
+    def __init__(self, stream: str, descriptors: Collection[int]) -> None:
+        from multiprocessing.connection import Connection  # most takes have no worker
+
+        self._stream = stream
+        environment = {k: v for k, v in os.environ.items() if not k.startswith(("AWS_", "CW_SNAPSHOT_PASS"))}
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, *_PROGRAM, str(theirs.fileno()), str(os.getpid())],
+                pass_fds=[theirs.fileno(), *descriptors],
+                env={**environment, "OPENBLAS_NUM_THREADS": "1"},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                start_new_session=True,  # for a priority of its own
+            )
+            self._connection = Connection(ours.detach())
+
+    def run(self, task: WorkerTask[T], handle: Callable[[object], object], check: Callable[[], None]) -> T:
+        """Have the worker run `task`, and return its result or raise its error.
+
+        :param handle: gets each of the task's messages, and returns the answer; None if it expects none.
+        :param check: called often; raises if the work is no longer needed.
+        :raises PageWorkerDiedError: the worker has ended without a result.
+        """
+        self._send(Assignment(task, {k: v for k, v in os.environ.items() if k.startswith("AWS_")}))
+        while True:
+            check()
+            if not self._connection.poll(STATUS_SECONDS):
+                continue
+            try:
+                message = self._connection.recv()
+            except (EOFError, OSError):
+                raise self._death() from None
+            if isinstance(message, TaskDone):
+                return cast(T, message.result)
+            if isinstance(message, TaskFailed):
+                raise message.error
+            if (answer := handle(message)) is not None:
+                self._send(answer)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._connection.close()
+
+    def _send(self, message: object) -> None:
+        with suppress(OSError):  # it has ended, and reading tells why
+            self._connection.send(message)
+
+    def _death(self) -> PageWorkerDiedError:
+        how = "stopped answering"
+        with suppress(subprocess.TimeoutExpired):
+            status = self._process.wait(_EXIT_SECONDS)
+            killed = f"was killed by signal {-status} ({signal.strsignal(-status)})" if status < 0 else ""
+            how = killed or f"exited with status {status}"
+        return PageWorkerDiedError(stream=self._stream, pid=self._process.pid, how=how)

@@ -1,0 +1,219 @@
+"""Run the steps of `network audit` within its time; audit_findings.py judges what they return.
+
+Each step that waits for others runs in a thread that is abandoned when its time is up. So nothing that a
+node, the store or the repository does can keep the report from being made.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric import audit_findings as judge
+from cw_snapshot.coordinator.diagnostics.fabric.plan import routed_networks
+from cw_snapshot.coordinator.diagnostics.fabric.run import NothingToProbeError, ProbeRun
+from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict, Symptom
+from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestReport, least_seconds, run_link_test
+from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest, max_rounds
+from cw_snapshot.coordinator.diagnostics.node_checkups import answered, ask_nodes
+from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster, check_repository
+from cw_snapshot.coordinator.protocol.messages.checkup import MACHINE, MachineChecksQuestion
+from cw_snapshot.coordinator.protocol.messages.probes import HISTORY_SECONDS, NIC_FACTS, NicFactsJson
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.network.netns import matches_ifname
+
+PARTS = ("cluster", "machines", "nics", "idle", "bandwidth", "loaded")
+_LEAST_SECONDS, _REPORT_SECONDS = 30, 2
+_UNITS, _MACHINES, _PROBES, _CLOSING, _BESIDE_BANDWIDTH = 25, 5, 3, 3, 15
+"""An audit's time has 25 units, of at most `CALL_TIMEOUT`, and an agent has one to answer. These many are for
+the machines' checks, for the idle probes, for the last verdict, and for all but the bandwidth test.
+"""
+_SLOW_FACTOR = 2.0
+_UNDER_LOAD: tuple[Symptom, ...] = ("loss",)
+"""Saturated links have queues."""
+_T = TypeVar("_T")
+
+
+class AuditTooShortError(CwError):
+    """An audit of {nodes} nodes does not fit into {seconds:g} s.
+
+    Fix: give --within {needed}s or more. The bandwidth test needs longer with each node.
+    """
+
+    code = "audit-too-short"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass
+class NetworkAudit:
+    """What an audit has found. The result of a step that has not ended is None."""
+
+    nodes: Sequence[str]
+    at: float
+    findings: dict[str, list[Finding]] = field(default_factory=lambda: {part: [] for part in PARTS})
+    nics: dict[NicUnderTest, NicFactsJson] = field(default_factory=dict)
+    idle: NetworkVerdict | None = None
+    bandwidth: LinkTestReport | None = None
+    loaded: NetworkVerdict | None = None
+    seconds: float = 0
+
+    @property
+    def all_findings(self) -> list[Finding]:
+        return [one for own in self.findings.values() for one in own]
+
+    def to_json(self) -> dict[str, Any]:
+        steps = {"idle": self.idle, "bandwidth": self.bandwidth, "loaded": self.loaded}
+        return {
+            "nodes": list(self.nodes),
+            "findings": [{"part": part, **f.to_json()} for part, own in self.findings.items() for f in own],
+            "nics": [{"node": nic.node, **facts} for nic, facts in self.nics.items()],
+            **{name: step and step.to_json() for name, step in steps.items()},
+            "seconds": round(self.seconds, 1),
+        }
+
+
+def require_time(seconds: float, nodes: int, rounds: int) -> None:
+    """:raises AuditTooShortError: the other steps may leave too little for so many rounds of bandwidth."""
+    test = least_seconds(rounds)
+    in_proportion = test * _UNITS / (_UNITS - _BESIDE_BANDWIDTH)
+    needed = math.ceil(min(in_proportion, test + _BESIDE_BANDWIDTH * CALL_TIMEOUT.total_seconds()))
+    if seconds < (needed := max(needed, _LEAST_SECONDS)):
+        raise AuditTooShortError(nodes=nodes, seconds=seconds, needed=needed)
+
+
+class NetworkAuditor:
+    """Audits `nodes` once.
+
+    :param choice: the NICs, in NCCL's syntax.
+    :param began: from when `seconds` count, by `time.monotonic`.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        nodes: Sequence[str],
+        choice: str,
+        dscp: int,
+        began: float,
+        seconds: float,
+        tell: Callable[[str], None],
+    ) -> None:
+        assert settings.cluster
+        self._settings, self._choice, self._dscp, self._tell = settings, choice, dscp, tell
+        self._cluster, self._file = Cluster.load(settings.cluster), ClusterFile.load(settings.cluster)
+        self._seconds, self._began = seconds, began
+        self._unit = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
+        self._found = NetworkAudit(nodes, time.time())
+
+    def run(self) -> NetworkAudit:
+        """:raises CwError: before any traffic, if the time can't suffice or no chosen NICs are connected."""
+        found, nodes, patience = self._found, self._found.nodes, timedelta(seconds=self._unit)
+        with self._cluster.connect(nodes) as clients:
+            require_time(self._seconds, len(nodes), 2 * (len(nodes) - 1 + len(nodes) % 2))  # one NIC each
+            networks, live = self._survey(clients, 2 * patience)  # also for the TLS handshake
+            self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
+            cluster = in_daemon_thread(lambda: self._check_cluster(patience))
+            question = MachineChecksQuestion(seconds=(_MACHINES - 1) * self._unit)
+            answers = ask_nodes(live, MACHINE, question, _MACHINES * patience)
+            found.findings["machines"] += judge.machines(answers)
+            if networks:
+                self._test_network(live, networks)
+        found.findings["cluster"] += judge.cluster(self._result(cluster, "cluster") or [])
+        for part in PARTS:
+            found.findings[part] = found.findings[part] or [judge.not_checked("too few nodes are left")]
+        found.seconds = time.monotonic() - self._began
+        return found
+
+    def _left(self) -> float:
+        return max(0.0, self._began + self._seconds - _REPORT_SECONDS - time.monotonic())
+
+    def _result(self, step: Future[_T], *parts: str) -> _T | None:
+        """Wait for a step while there is time. If it fails, note that these parts are not checked."""
+        why, fix = "the audit's time was up", "allow more time with --within"
+        if wait([step], self._left()).done:
+            if not isinstance(error := step.exception(), CwError):
+                return step.result()
+            why, fix = error.message, error.fix
+        for part in parts:
+            self._found.findings[part].append(judge.not_checked(why, fix))
+        return None
+
+    def _check_cluster(self, patience: timedelta) -> list[Finding]:
+        found = [
+            check_repository(self._settings),
+            *check_cluster(self._settings, self._found.nodes, patience),
+        ]
+        return found + [judge.not_checked("only root checks the agents", "use sudo")] * (os.geteuid() != 0)
+
+    def _survey(
+        self, clients: Mapping[str, AgentClient], patience: timedelta
+    ) -> tuple[Networks, dict[str, AgentClient]]:
+        """Compare the chosen NICs. Return their networks, and the agents that can take part."""
+        found, answers = self._found, ask_nodes(clients, NIC_FACTS, NoAnswer(), patience)
+        live = answered(answers)
+        found.nics = {
+            NicUnderTest(node, nic["name"], nic["address"]): nic
+            for node, answer in live.items()
+            for nic in answer["nics"]
+            if matches_ifname(self._choice, nic["name"])
+        }
+        if networks := routed_networks(list(found.nics)):
+            require_time(self._seconds, len(clients), max_rounds(networks))
+        elif len(live) == len(clients):
+            raise NothingToProbeError()
+        found.findings["machines"] += judge.left_out(answers, "some nodes are left out of the audit")
+        found.findings["nics"] += judge.differences(networks, found.nics)
+        return networks, {node: clients[node] for node in live}
+
+    def _test_network(self, clients: Mapping[str, AgentClient], networks: Networks) -> None:
+        found, seconds = self._found, _PROBES * self._unit
+        run = ProbeRun(secrets.token_hex(8), clients, self._file)
+        nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
+        try:
+            starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._left()))
+            if started := self._result(starting, "idle", "loaded"):
+                self._tell(f"{started}, for {seconds:.0f} s")
+                time.sleep(min(seconds, self._left()))
+                found.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")
+            if found.idle:
+                whole = set(found.nodes) == set(self._cluster.nodes)
+                found.findings["idle"] += judge.idle(found.idle, whole_cluster=whole)
+                run.left_out |= found.idle.silent
+            nodes = [node for node in nodes if node not in run.left_out]
+            if len(nodes) > 1:
+                self._test_under_load(nodes, run if started else None)
+        finally:
+            # Probers that miss this stop by themselves.
+            wait([in_daemon_thread(run.stop)], min(self._unit, self._left()))
+
+    def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
+        def measure() -> LinkTestReport:
+            seconds = round(max(0, self._left() - _CLOSING * self._unit), 1)
+            least = _PROBES * self._unit  # a few nodes would be measured before enough probes are sent
+            return run_link_test(
+                self._cluster, nodes, self._choice, seconds, _SLOW_FACTOR, self._tell, routed_networks, least
+            )
+
+        found = self._found
+        found.bandwidth = self._result(in_daemon_thread(measure), "bandwidth", *["loaded"] * bool(run))
+        if found.bandwidth:
+            found.findings["bandwidth"] += judge.bandwidth(found.bandwidth)
+        if found.bandwidth and run:
+            # Beyond the agents' history, only the whole run covers all of the load.
+            seconds = found.bandwidth.seconds if found.bandwidth.seconds < HISTORY_SECONDS else None
+            verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
+            found.loaded = self._result(verdict, "loaded")
+            found.findings["loaded"] += judge.loaded(found.loaded) if found.loaded else []

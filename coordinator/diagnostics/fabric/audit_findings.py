@@ -1,0 +1,165 @@
+"""Turn what the steps of `network audit` return into findings. Pure.
+
+Whatever could not be checked is a warning, so that an audit passes only if all of it has run.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.diagnostics.cluster_checks import error_reason, summarize
+from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricLink, NetworkVerdict
+from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestReport
+from cw_snapshot.coordinator.diagnostics.links.faults import rate_text
+from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest
+from cw_snapshot.coordinator.diagnostics.node_checkups import answered
+from cw_snapshot.coordinator.diagnostics.restored_flows import NOT_CHECKED
+from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer
+from cw_snapshot.coordinator.protocol.messages.probes import NicFactsJson
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
+
+_ALIKE: dict[str, Callable[[NicFactsJson], str]] = {
+    "MTU": lambda nic: str(nic["mtu"]),
+    "speed": lambda nic: rate_text(nic["speed"] * 125e3) if nic["speed"] else "",
+    "driver": lambda nic: nic["driver"],
+    "firmware": lambda nic: nic["firmware"],
+}
+_SHOWN = 5
+
+
+def not_checked(why: str, fix: str = "") -> Finding:
+    return Finding("not-checked", Severity.WARNING, "not checked", why, fix)
+
+
+def left_out(answers: Mapping[str, object], what: str) -> list[Finding]:
+    """Return findings that name the nodes whose answer is an error."""
+    errors = [
+        (node, Finding("not-checked", Severity.WARNING, what, error_reason(error), error.fix))
+        for node, error in answers.items()
+        if isinstance(error, CwError)
+    ]
+    return summarize("not-checked", "", errors) if errors else []
+
+
+def cluster(findings: Sequence[Finding]) -> list[Finding]:
+    """Return `doctor`'s findings, with a warning where it only notes that it could not check."""
+    return [
+        replace(one, severity=max(one.severity, Severity.WARNING))
+        if one.what.startswith(NOT_CHECKED)
+        else one
+        for one in findings
+    ]
+
+
+def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Finding]:
+    """Return each problem once, with the nodes that have it, and which nodes have none."""
+    checked = answered(answers)
+    every = ((node, Finding.from_json(one)) for node in checked for one in checked[node]["findings"])
+    problems = [(node, finding) for node, finding in every if finding.severity is not Severity.OK]
+    found = left_out(answers, "doctor's checks have not run on some nodes")
+    found += summarize("machines", "", problems) if problems else []
+    if healthy := sorted(checked.keys() - {node for node, _ in problems}):
+        found.append(Finding("machines", Severity.OK, f"doctor's checks pass on {compress(healthy)}"))
+    return found
+
+
+def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) -> Iterator[Finding]:
+    """Compare the NICs of each network. Without a majority, none of them counts as the usual one."""
+    for network, nics in networks.items():
+        alike = []
+        for name, read in _ALIKE.items():
+            having: dict[str, list[NicUnderTest]] = defaultdict(list)
+            for nic in nics:
+                having[read(facts[nic])].append(nic)
+            (usual, most), *others = groups = sorted(having.items(), key=lambda group: -len(group[1]))
+            if not others:
+                alike += [f"{name} {usual}"] * bool(usual)
+                continue
+            majority = 2 * len(most) > len(nics)
+            odd = [f"{_nics(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)]
+            evidence = _listed(odd, "; ") + f"; the other {len(most)}: {usual or 'unknown'}" * majority
+            what, fix = f"the NICs of {network} differ in {name}", "make them alike, or leave some out"
+            yield Finding(f"nic-{name.lower()}", Severity.WARNING, what, evidence, fix)
+        if alike:
+            yield Finding("nics", Severity.OK, f"the {len(nics)} NICs of {network} have {', '.join(alike)}")
+
+
+def _nics(nics: Sequence[NicUnderTest]) -> str:
+    nodes = defaultdict(list)
+    for nic in nics:
+        nodes[nic.name].append(nic.node)
+    return ", ".join(f"{name} of {compress(own)}" for name, own in nodes.items())
+
+
+def _listed(texts: Sequence[str], separator: str = ", ") -> str:
+    return separator.join([*texts[:_SHOWN], *[f"and {len(texts) - _SHOWN} more"] * (len(texts) > _SHOWN)])
+
+
+def _links(links: Sequence[FabricLink]) -> str:
+    return _listed([one.with_port for one in links])
+
+
+def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
+    """:param whole_cluster: else it is expected that no flow crosses some links."""
+    for fault in verdict.faults:
+        what = f"faulty link {_links([fault.link])}"
+        fix = (
+            "check its cable and both ports" if fault.symptom == "loss" else "find the traffic that fills it"
+        )
+        yield Finding("faulty-link", Severity.REFUSAL, what, fault.evidence, fix)
+    yield from _doubts_or_clear(verdict, f"{verdict.subject} is clear")
+    if verdict.not_probed:
+        yield Finding("pod-network", Severity.OK, verdict.not_probed)
+    if verdict.unknown and whole_cluster:
+        what = "some links have had too few probes"
+        fix = "check that they are up and in the routes, and that their nodes and NICs take part"
+        yield Finding("unknown-links", Severity.WARNING, what, _links(verdict.unknown), fix)
+    for network, why in verdict.untraced.items():
+        yield Finding(
+            "untraced", Severity.OK, f"no routes in {network}, so only its NICs can be named: {why}"
+        )
+
+
+def loaded(verdict: NetworkVerdict) -> Iterator[Finding]:
+    """Loss is only a warning here: a healthy link that is full may drop packets too."""
+    for fault in verdict.faults:
+        what = f"link {_links([fault.link])} loses probes under load"
+        fix = "if it loses none when idle, check its capacity, buffers and flow control"
+        yield Finding("loss-under-load", Severity.WARNING, what, fault.evidence, fix)
+    yield from _doubts_or_clear(verdict, "no link loses probes under load")
+
+
+def _doubts_or_clear(verdict: NetworkVerdict, clear: str) -> Iterator[Finding]:
+    for doubt in verdict.doubts:
+        candidates = f"candidates: {_links(doubt.candidates)}" if doubt.candidates else ""
+        yield Finding("unsure", Severity.WARNING, f"unsure: {doubt.evidence}", candidates)
+    if verdict.state == "clear":
+        seen = (
+            f"{verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in {verdict.seconds:.0f} s"
+        )
+        yield Finding("clear", Severity.OK, f"{clear}: {seen}; loss under {100 * verdict.loss_bound:.2g} %")
+
+
+def bandwidth(report: LinkTestReport) -> list[Finding]:
+    found, comparison = [], report.comparison
+    for fault in report.faults:
+        severity = Severity.REFUSAL if fault.state == "dead" else Severity.WARNING
+        what = f"some paths of {fault.network} are {fault.state}"
+        found.append(
+            Finding(f"{fault.state}-paths", severity, what, f"{_listed(fault.nics)}: {fault.evidence}")
+        )
+    fix = "leave out NICs with --nics, or allow more time with --within"
+    found += [
+        Finding("not-checked", Severity.WARNING, "the test is not complete", note, fix)
+        for note in report.notes
+    ]
+    for network, paths in comparison.paths.items():
+        if good := [comparison.results[path].rate for path in paths if path not in comparison.bad]:
+            rates = f"usually {rate_text(comparison.usual[network])}, at least {rate_text(min(good))}"
+            what = f"{len(good)} of {len(paths)} paths of {network} are alike: {rates}"
+            found.append(Finding("bandwidth", Severity.OK, what))
+    return merge_similar(found)

@@ -1,0 +1,123 @@
+"""One-way delays, from the lower envelopes of delays by unsynchronized clocks. No clock is set.
+
+Half the difference of a pair's two directions is the offset of their clocks, if both directions take equally
+long. Least squares over all pairs makes the offsets around each loop add up to zero, so that a pair whose
+directions differ stands out.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.coordinator.diagnostics.fabric.readings import (
+    DelayEnvelopes,
+    Flags,
+    FlowReadings,
+    Integers,
+    positions,
+)
+from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
+
+_Floats = NDArray[np.float64]
+_STALE_NANOSECONDS = 8e9
+_ITERATIONS = 500
+
+
+class PairDelays(NamedTuple):
+    """The lines whose opposite is known too."""
+
+    lines: DelayEnvelopes
+    opposite: Integers
+    slow: Flags
+    """Whether even its fastest round trip took much longer than that of like pairs. No clock's offset enters.
+    """
+
+
+class OneWayDelays(NamedTuple):
+    """For each line of the pairs, the lowest delay and its error, in nanoseconds."""
+
+    delay: _Floats
+    error: _Floats
+    clocks: dict[str, int]
+    """What each node's clock showed at one instant."""
+
+
+def pair_lines(flows: FlowReadings) -> PairDelays:
+    lines, count = flows.lines, len(flows.nics)
+    # The line of a pair that has gone silent is old, and its clocks have drifted since.
+    newest = np.zeros(count, np.int64)
+    np.maximum.at(newest, lines.target, lines.time)
+    fresh = lines.time > newest[lines.target] - _STALE_NANOSECONDS
+    keys, reverse = lines.source * count + lines.target, lines.target * count + lines.source
+    kept = fresh & (positions(keys[fresh], reverse) >= 0)
+    lines, opposite = (
+        DelayEnvelopes._make(column[kept] for column in lines),
+        positions(keys[kept], reverse[kept]),
+    )
+    round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
+    networks = np.unique([nic.network for nic in flows.nics], return_inverse=True)[1]
+    alike = (
+        networks[lines.source] * 1000 + flows.hops[positions(flows.source * count + flows.target, keys[kept])]
+    )
+    slow = np.zeros(len(alike), np.bool_)
+    for kind in np.unique(alike):
+        own = round_trips[alike == kind]
+        slow[alike == kind] = own > np.median(own) + LATE_NANOSECONDS
+    return PairDelays(lines, opposite, slow | slow[opposite])
+
+
+def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
+    """Estimate the clocks from the pairs that are not slow: a standing queue looks like an offset.
+
+    The error is how far the pair's nodes disagree with their other peers; for a node that has only slow
+    pairs, half the round trip.
+    """
+    lines, rows = pairs.lines, np.arange(len(pairs.opposite))
+    nodes, node_of = np.unique([nic.node for nic in flows.nics], return_inverse=True)
+    source, target = node_of[lines.source], node_of[lines.target]
+    weights = np.where(pairs.slow, 1e-6, 1.0)
+    clocks = np.zeros(len(nodes), np.int64)
+    np.maximum.at(clocks, target, lines.time)
+    for _ in range(3):  # the first brings them within seconds of each other to within the drift of that time
+        delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
+        residual = (delay - delay[pairs.opposite]) / 2
+        clocks += np.rint(_least_squares(source, target, weights, residual, len(nodes))).astype(np.int64)
+    delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
+    squares = ((delay - delay[pairs.opposite]) / 2) ** 2 * ~pairs.slow
+    peers = np.bincount(target, ~pairs.slow, len(nodes))
+    variance = np.bincount(target, squares, len(nodes)) / np.maximum(peers, 1)
+    checked = (peers[source] > 1) & (peers[target] > 1)
+    error = np.where(
+        checked, np.sqrt(variance[source] + variance[target]), (delay + delay[pairs.opposite]) / 2
+    )
+    return OneWayDelays(delay, error, dict(zip(nodes.tolist(), clocks.tolist(), strict=True)))
+
+
+def _delays_at(lines: DelayEnvelopes, rows: Integers, times: Integers) -> Integers:
+    """In integers, since clocks that count from the boot differ by more than a float holds exactly."""
+    return lines.delay[rows] + np.rint(lines.slope[rows] * (times - lines.time[rows])).astype(np.int64)
+
+
+def _least_squares(
+    source: Integers, target: Integers, weights: _Floats, wanted: _Floats, count: int
+) -> _Floats:
+    """Return x for which x[target] - x[source] is closest to `wanted`, by conjugate gradients."""
+
+    def sums(values: _Floats) -> _Floats:
+        return np.bincount(target, weights * values, count).astype(np.float64)
+
+    scale = np.maximum(sums(np.ones(len(target))), 1e-12)
+    x, rest = np.zeros(count), sums(wanted)
+    direction, size = rest / scale, float(rest @ (rest / scale))
+    enough = max(size * 1e-20, 1e-9)
+    for _ in range(_ITERATIONS):
+        change = sums(direction[target] - direction[source])
+        if size < enough or (curvature := float(direction @ change)) <= 0:
+            break
+        x, rest = x + size / curvature * direction, rest - size / curvature * change
+        size, before = float(rest @ (rest / scale)), size
+        direction = rest / scale + size / before * direction
+    return x

@@ -1,0 +1,181 @@
+"""Finding the fewest links that explain the bad probes, by a likelihood ratio. The same for lost and for
+late.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from functools import reduce
+from itertools import count
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.coordinator.diagnostics.fabric.readings import Flags, Integers
+
+MAX_SUSPECTS = 32
+_ENOUGH = 20.0
+"""The log-likelihood ratio that names a link. Chance gives it to one of a billion healthy ones."""
+_MARGIN = 5.0
+"""By how much it must beat any other link, and any set of links, that explains the same probes."""
+_COST = 3.0
+"""What each link of such a set must add to the ratio: faults are rare, so fewer links are likelier."""
+_CHANCE = 1.5
+"""The margin grows by this for each further link, since each gains a little by fitting its rate to chance."""
+_WORST = 3
+"""So many links are left out of the usual rate, so that a second fault does not hide the first."""
+_Floats = NDArray[np.float64]
+
+
+class SuspectLinks(NamedTuple):
+    links: list[int]
+    """The link that explains these probes best, then those that do about as well, alone or together."""
+    strong: bool
+    """Whether there is enough evidence of a fault."""
+    certain: bool
+    """Whether it is on the first link."""
+    flows: Flags
+    """Those that it explains, and no earlier suspect."""
+    probes: int
+    bad: int
+
+
+class _Remainder(NamedTuple):
+    """The flows that are not set aside, and each link's probes and bad probes among them."""
+
+    paths: Integers
+    probes: Integers
+    bad: Integers
+    flows: Flags
+    tried: _Floats
+    failed: _Floats
+
+    @classmethod
+    def of(cls, paths: Integers, probes: Integers, bad: Integers, links: int) -> _Remainder:
+        totals = link_totals(paths, probes, links), link_totals(paths, bad, links)
+        return cls(paths, probes, bad, np.ones(len(paths), np.bool_), *totals)
+
+    def without(self, link: int) -> _Remainder:
+        gone = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
+        gone, flows = gone[self.flows[gone]], self.flows.copy()
+        flows[gone] = False
+        part = self.of(self.paths[gone], self.probes[gone], self.bad[gone], len(self.tried))
+        return self._replace(flows=flows, tried=self.tried - part.tried, failed=self.failed - part.failed)
+
+    def only(self, links: Integers) -> _Remainder:
+        """Return the part that concerns these links, which are numbered anew. It is quick to search."""
+        number = np.full(len(self.tried) + 1, -1)
+        number[links] = np.arange(len(links))
+        paths = number[self.paths]
+        own = self.flows & (paths >= 0).any(axis=1)
+        return self.of(paths[own], self.probes[own], self.bad[own], len(links))
+
+    def scores(self, usual: float) -> _Floats:
+        """Return how much likelier each link's count is at a rate of its own than at the usual one."""
+        scores, some = np.zeros(len(self.tried)), self.failed > usual * self.tried
+        tried, failed = self.tried[some], self.failed[some]
+        own = np.minimum(failed / tried, 1 - 1e-9)
+        scores[some] = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
+        return scores
+
+
+class _Explanation(NamedTuple):
+    score: float
+    links: list[int]
+    unexplained: Flags
+
+
+def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
+    """Return for each link the sum of the values of the flows that cross it."""
+    some = values > 0
+    weights = np.repeat(values[some], paths.shape[1])
+    return np.bincount(paths[some].ravel() + 1, weights, links + 1)[1:].astype(np.float64)
+
+
+def find_suspects(
+    paths: Integers, probes: Integers, bad: Integers, links: int, floor: float
+) -> Iterator[SuspectLinks]:
+    """Yield the worst link, set its flows aside, and repeat. The last may have too little evidence to be
+    named.
+
+    :param floor: the share of bad probes that even a healthy link may have.
+    """
+    left, doubtful = _Remainder.of(paths, probes, bad, links), max(8.0, math.log(links + 1) + 3)
+    for found in count():
+        if left.scores(floor).max(initial=0) < doubtful:
+            return
+        # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
+        rest = left
+        for _ in range(_WORST):
+            if (scores := rest.scores(floor)).max() >= doubtful:
+                rest = rest.without(int(scores.argmax()))
+        others = rest if rest.tried.any() else left
+        share = others.failed.sum() / others.tried.sum()
+        usual = min(0.5, max(floor, 2 * share))
+        strong = found < MAX_SUSPECTS and bool(share < 0.5 and left.scores(usual).max() >= _ENOUGH)
+        before = left.scores(rate := usual if strong else floor)
+        best, together, instead = _best_link(left, rate) if strong else (int(before.argmax()), [], [])
+        rest = left.without(best)
+        explained = before - rest.scores(rate)
+        rivals = np.flatnonzero(explained > before[best] - _MARGIN)
+        alone = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
+        ranked = [*dict.fromkeys([best, *alone, *together, *instead])]
+        certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
+        rest = reduce(_Remainder.without, together, rest)
+        flows, left = left.flows & ~rest.flows, rest
+        yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
+        if not strong:
+            return
+
+
+def _best_link(left: _Remainder, usual: float) -> tuple[int, list[int], list[int]]:
+    """Return the first link of the best explanation. If one without that link is about as good, return also
+    the links that only the best has, and those that only the other has.
+
+    The link with the highest score may be healthy, and only share flows with several faulty ones. So it is
+    left out for as long as that gives a better explanation.
+    """
+    numbers = np.flatnonzero(left.scores(usual) > _COST)
+    part, barred = left.only(numbers), list[int]()
+    tried = [best := _explain(part, usual)]
+    while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
+        barred.append(best.links[0])
+        for left_out in {tuple(barred), tuple(barred[-1:])}:
+            tried.append(_explain(part, usual, left_out))
+            # What has replaced it may make others needless, as the links into a spine do those out of it.
+            tried.append(_explain(part, usual, left_out, _lacking(tried[-1], best)))
+        best = max(tried, key=lambda one: one.score)
+    first = best.links[0]
+    close = (
+        one
+        for one in tried
+        if first not in one.links
+        and one.score > best.score - _MARGIN - _CHANCE * (len(_lacking(best, one)) - 1)
+        # No probe tells these apart, as a leaf's only NIC from all its links up. Fewer links win.
+        and not (len(one.links) > len(best.links) and np.array_equal(one.unexplained, best.unexplained))
+    )
+    other = max(close, key=lambda one: one.score, default=best)
+    ours, theirs = (numbers[_lacking(*pair)].tolist() for pair in ((best, other), (other, best)))
+    return int(numbers[first]), ours, theirs
+
+
+def _explain(
+    left: _Remainder, usual: float, barred: Sequence[int] = (), begin: Sequence[int] = ()
+) -> _Explanation:
+    """Take the best link and set its flows aside, for as long as one is worth its cost.
+
+    :param begin: the links to choose from first.
+    """
+    total, links = 0.0, list[int]()
+    for allowed in (np.array(begin, np.int64), np.delete(np.arange(len(left.tried)), [*barred])):
+        while len(links) < MAX_SUSPECTS and (scores := left.scores(usual)[allowed]).max(initial=0) > _COST:
+            links.append(int(allowed[scores.argmax()]))
+            total, left = total + scores.max() - _COST, left.without(links[-1])
+    return _Explanation(total, links, left.flows)
+
+
+def _lacking(one: _Explanation, other: _Explanation) -> list[int]:
+    """Return the links of `one` that the other lacks."""
+    return [link for link in one.links if link not in other.links]

@@ -1,0 +1,92 @@
+"""Which NICs probe each other, over how many flows.
+
+All pairs would be too many, and are not needed: a fat tree has as many links in each tier as it has NICs, so
+a few flows from each NIC cross every link, at any size.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_interface
+from itertools import combinations
+
+from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest
+from cw_snapshot.coordinator.protocol.messages.probes import FlowJson, ProbeNicJson
+
+_PEERS = 8
+_LEAST_FLOWS, _MOST_FLOWS = 16, 64
+_FLOWS_OF_SMALL_NETWORKS = 8192
+"""A network with few NICs may still have many spines, so each NIC gets more flows."""
+
+
+def routed_networks(nics: Sequence[NicUnderTest]) -> Networks:
+    """Group the NICs that should reach each other: a subnet that all nodes are in, or else the NICs of one
+    name.
+
+    An address that several NICs have is left out: as a rule, it is that of a bridge inside each node.
+    """
+    holders = Counter(nic.ip for nic in nics)
+    subnets = defaultdict(list)
+    for nic in sorted(nics):
+        if holders[nic.ip] == 1:
+            subnets[str(ip_interface(nic.address).network)].append(nic)
+    everybody, found = len({nic.node for nic in nics}), defaultdict(list)
+    for subnet, members in subnets.items():
+        whole = len({nic.node for nic in members}) == everybody
+        for nic in members:
+            found[subnet if whole else nic.name + " (IPv6)" * (":" in subnet)].append(nic)
+    return {
+        name: sorted(members) for name, members in found.items() if len({nic.node for nic in members}) > 1
+    }
+
+
+def plan_flows(
+    networks: Networks, ports: Mapping[NicUnderTest, int], mtus: Mapping[NicUnderTest, int], seed: int = 0
+) -> dict[str, list[ProbeNicJson]]:
+    """Return each node's NICs with their flows. Each flow has one that goes the opposite way.
+
+    :param ports: where each NIC receives probes. NICs without one get no flows.
+    """
+    plans: dict[str, list[ProbeNicJson]] = defaultdict(list)
+    shuffler, nic_count, flow_count = random.Random(seed), 0, 0  # noqa: S311
+    for network, members in networks.items():
+        nics = [nic for nic in members if nic in ports]
+        own = [
+            ProbeNicJson(number=number, name=nic.name, address=nic.address, network=network, flows=[])
+            for number, nic in enumerate(nics, nic_count)
+        ]
+        pairs = [pair for pair in _pairs(len(nics), shuffler) if nics[pair[0]].node != nics[pair[1]].node]
+        for lonely in sorted(set(range(len(nics))).difference(*pairs)):  # its neighbours are on its own node
+            others = [at for at, nic in enumerate(nics) if nic.node != nics[lonely].node]
+            pairs += [(lonely, other) for other in shuffler.sample(others, min(2, len(others)))]
+        peers = Counter(end for pair in pairs for end in pair)
+        wanted = max(_LEAST_FLOWS, min(_MOST_FLOWS, _FLOWS_OF_SMALL_NETWORKS // max(len(nics), 1)))
+        for pair in pairs:
+            mtu = min(mtus[nics[end]] for end in pair)
+            for _ in range(-(-wanted // min(peers[end] for end in pair))):
+                for source, target in (pair, pair[::-1]):
+                    peer, number = nics[target], nic_count + target
+                    flow = FlowJson(
+                        id=flow_count, peer=number, node=peer.node, address=peer.ip, port=ports[peer], mtu=mtu
+                    )
+                    own[source]["flows"].append(flow)
+                    flow_count += 1
+        for nic, planned in zip(nics, own, strict=True):
+            if planned["flows"]:
+                # The probes of one tick then go to different peers.
+                shuffler.shuffle(planned["flows"])
+                plans[nic.node].append(planned)
+        nic_count += len(nics)
+    return plans
+
+
+def _pairs(count: int, shuffler: random.Random) -> Iterator[tuple[int, int]]:
+    """Pair all with all, or each with its neighbours in a few random rings."""
+    if count <= _PEERS + 1:
+        yield from combinations(range(count), 2)
+        return
+    for _ in range(_PEERS // 2):
+        ring = shuffler.sample(range(count), count)
+        yield from zip(ring, [*ring[1:], ring[0]], strict=True)

@@ -1,0 +1,307 @@
+"""Starting, reading and ending a run of probes on the agents.
+
+The agents hold all of a run's state, so any command can read the run that is always on. The cluster's store
+only says that there is one.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import cache
+from ipaddress import ip_address
+
+from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_at_once
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines
+from cw_snapshot.coordinator.diagnostics.fabric.links import find_links
+from cw_snapshot.coordinator.diagnostics.fabric.plan import plan_flows, routed_networks
+from cw_snapshot.coordinator.diagnostics.fabric.readings import join_readings, opposite_ages
+from cw_snapshot.coordinator.diagnostics.fabric.verdict import (
+    FabricAnalysis,
+    NetworkVerdict,
+    OneWayDelay,
+    Symptom,
+)
+from cw_snapshot.coordinator.diagnostics.links.bandwidth import missing_nics
+from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
+from cw_snapshot.coordinator.protocol.messages import probes
+from cw_snapshot.coordinator.protocol.messages.probes import (
+    ALWAYS_ON,
+    ALWAYS_ON_KEY,
+    HISTORY_SECONDS,
+    ProbeOpenQuestion,
+    ProbeReadAnswer,
+    ProbeReadQuestion,
+    ProbeRunQuestion,
+    ProbeStartQuestion,
+)
+from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, NoAnswer, QuestionT, Topic
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.network.netns import matches_ifname
+
+_SCHEMA = "cw-snapshot/probes/1"
+_PER_TICK_IN_TEST, _PER_TICK_ALWAYS_ON = 4, 1
+"""Probes of each NIC in 10 ms. With one, a test of a small cluster would need half a minute to see 1 % loss.
+"""
+_IN_FLIGHT_SECONDS, _READINGS = 0.2, 3
+_GRACE_SECONDS = 60
+"""How long after its time a test's run may go on, while it is set up and read."""
+_READ_TIMEOUT, _PER_NODE = timedelta(seconds=5), timedelta(milliseconds=5)
+_DNS_SECONDS = 0.5
+
+
+class NothingToProbeError(CwError):
+    """Fewer than two of these nodes have a chosen NIC of the same name or subnet.
+
+    Fix: check --nodes and --nics, which takes the names of IP interfaces.
+    """
+
+    code = "nothing-to-probe"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass
+class ProbeRun:
+    """A run on these agents. Those that fail are left out, and the verdict names them."""
+
+    id: str
+    clients: Mapping[str, AgentClient]
+    file: ClusterFile
+    left_out: dict[str, str] = field(default_factory=dict)
+    """Why nodes and NICs were not started."""
+    notes: list[str] = field(default_factory=list)
+    """What the probes can't show, but should be known."""
+
+    def start(self, choice: str, dscp: int, seconds: float) -> str:
+        """Plan the flows of the chosen NICs, start them, and return a line that says what runs.
+
+        :raises CwError: fewer than two nodes can probe.
+        """
+        facts = self._set_up(probes.NIC_FACTS, dict.fromkeys(self.clients, NoAnswer()))
+        mtus = {
+            NicUnderTest(node, nic["name"], nic["address"]): nic["mtu"]
+            for node, answer in facts.items()
+            for nic in answer["nics"]
+            if matches_ifname(choice, nic["name"])
+        }
+        if not (networks := routed_networks(list(mtus))):
+            names = sorted({nic["name"] for answer in facts.values() for nic in answer["nics"]})
+            raise NothingToProbeError(evidence=[f"the nodes have {', '.join(names[:20])}"])
+        own: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
+        for nic in (nic for members in networks.values() for nic in members):
+            own[nic.node][nic.name] = nic
+        self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, list(facts))}
+        self.left_out |= dict.fromkeys(facts.keys() - own.keys(), "it has no chosen NIC like another node's")
+        questions = {
+            node: ProbeOpenQuestion(
+                run=self.id, nics={n.name: n.ip for n in nics.values()}, seconds=seconds + _GRACE_SECONDS
+            )
+            for node, nics in own.items()
+        }
+        ports: dict[NicUnderTest, int] = {}
+        for node, opened in self._set_up(probes.PROBE_OPEN, questions).items():
+            ports |= {own[node][name]: port for name, port in opened["ports"].items()}
+            self.left_out |= {f"{node}:{name}": why for name, why in opened["errors"].items()}
+        plans, key = plan_flows(networks, ports, mtus, secrets.randbits(32)), secrets.token_hex(16)
+        per_tick = _PER_TICK_ALWAYS_ON if self.id == ALWAYS_ON else _PER_TICK_IN_TEST
+        starts = {
+            node: ProbeStartQuestion(run=self.id, key=key, per_tick=per_tick, dscp=dscp, nics=nics)
+            for node, nics in plans.items()
+        }
+        nics = [nic for node in self._set_up(probes.PROBE_START, starts) for nic in plans[node]]
+        odd = [name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1]
+        self.notes += [
+            f"the MTUs in {name} differ, and probes take the smaller: see `network audit`" for name in odd
+        ]
+        return f"{len(nics)} NICs probe over {sum(len(nic['flows']) for nic in nics):,} flows"
+
+    def verdict(
+        self,
+        seconds: float | None = None,
+        required: Collection[str] = (),
+        symptoms: Collection[Symptom] = ("loss", "queue"),
+    ) -> NetworkVerdict:
+        """Judge the last `seconds`, or the whole run. Before a link is suspected, its flows are traced again:
+        they may have moved to another.
+
+        :param required: the nodes without which the network is not clear.
+        """
+        silent = dict(self.left_out)
+        first = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
+        earlier = self._read({node: first for node in self.clients if node not in silent}, silent)
+        retrace, traced = set[int](), set[int]()
+        for _ in range(_READINGS):
+            time.sleep(_IN_FLIGHT_SECONDS)
+            questions = {
+                node: first | {"ages": ages, "retrace": [*retrace.intersection(earlier[node]["flows"]["id"])]}
+                for node, ages in opposite_ages(earlier).items()
+            }
+            answers = self._read(questions, silent)
+            flows = join_readings(earlier, answers)
+            table, pairs = find_links(flows, self.file.switches, self.file.zones), pair_lines(flows)
+            judge = FabricAnalysis(
+                flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
+            )
+            found = judge.verdict(symptoms)
+            if not (retrace := set(found.suspect_flows) - traced):
+                break
+            earlier, traced = answers, traced | retrace
+        estimate, names = one_way_delays(flows, pairs), table.names
+        rows = zip(
+            pairs.lines.source,
+            pairs.lines.target,
+            estimate.delay.tolist(),
+            estimate.error.tolist(),
+            strict=True,
+        )
+        delays = [
+            OneWayDelay(names[a], names[b], round(ns / 1e3, 1), round(error / 1e3, 1))
+            for a, b, ns, error in rows
+        ]
+        # Older agents do not say. The shipped manifests give them this store, and no `hostNetwork`.
+        assumed = isinstance(self.file.store, KubernetesConfig)
+        pod_network = any(answer.get("pod_network", assumed) for answer in answers.values())
+        return replace(found, delays=delays, pod_network=pod_network)
+
+    def stop(self) -> dict[str, CwError]:
+        """End the run, and return the errors of the nodes that could not be told."""
+        answers = self._ask(
+            probes.PROBE_STOP, dict.fromkeys(self.clients, ProbeRunQuestion(run=self.id)), _READ_TIMEOUT
+        )
+        return {node: answer for node, answer in answers.items() if isinstance(answer, CwError)}
+
+    def _read(
+        self, questions: Mapping[str, ProbeReadQuestion], silent: dict[str, str]
+    ) -> dict[str, ProbeReadAnswer]:
+        answers = _answered(self._ask(probes.PROBE_READ, questions, _READ_TIMEOUT), silent)
+        # A node that was away when the run was replaced has flows of the same ids.
+        plans = Counter(answer["plan"] for answer in answers.values())
+        for node in [
+            node for node, answer in answers.items() if answer["plan"] != plans.most_common(1)[0][0]
+        ]:
+            silent[node] = "it probes for an earlier run; run `cw-snapshot network probe --always` again"
+            del answers[node]
+        return answers
+
+    def _set_up(
+        self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]
+    ) -> dict[str, AnswerT]:
+        outcomes = self._ask(topic, questions, CALL_TIMEOUT)
+        if len(answers := _answered(outcomes, self.left_out)) < 2:
+            answers_of(outcomes)
+            raise NothingToProbeError()
+        return answers
+
+    def _ask(
+        self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT], limit: timedelta
+    ) -> dict[str, AnswerT | CwError]:
+        limit += len(questions) * _PER_NODE
+        return ask_at_once(
+            {node: self.clients[node].ask_async(topic, one, limit) for node, one in questions.items()}
+        )
+
+
+def _answered(outcomes: Mapping[str, AnswerT | CwError], silent: dict[str, str]) -> dict[str, AnswerT]:
+    silent |= {node: outcome.message for node, outcome in outcomes.items() if isinstance(outcome, CwError)}
+    return {node: outcome for node, outcome in outcomes.items() if not isinstance(outcome, CwError)}
+
+
+def _name_in_dns(name: str) -> str:
+    """Return the name that DNS has for an address, if it answers quickly. Other text is returned as it is."""
+    with suppress(OSError, ValueError):  # a timeout is an OSError too
+        address = str(ip_address(name))
+        return in_daemon_thread(lambda: socket.gethostbyaddr(address)[0]).result(_DNS_SECONDS)
+    return name
+
+
+@contextmanager
+def _connected(settings: Settings, run: str, nodes: Sequence[str]) -> Iterator[ProbeRun]:
+    assert settings.cluster
+    with Cluster.load(settings.cluster).connect(nodes) as clients:
+        yield ProbeRun(run, clients, ClusterFile.load(settings.cluster))
+
+
+@contextmanager
+def probing(
+    settings: Settings,
+    nodes: Sequence[str],
+    choice: str,
+    dscp: int,
+    seconds: float,
+    tell: Callable[[str], None],
+) -> Iterator[ProbeRun]:
+    """Probe between `nodes` within the block, which takes about `seconds`. If we die, the agents
+    stop later.
+    """
+    with _connected(settings, secrets.token_hex(8), nodes) as run:
+        try:
+            tell(run.start(choice, dscp, seconds))
+            yield run
+        finally:
+            run.stop()
+
+
+def turn_on(settings: Settings, nodes: Sequence[str], choice: str, dscp: int) -> tuple[str, dict[str, str]]:
+    """Replace the run that is always on. Return what runs, and why nodes and NICs are left out."""
+    before = _always_on(settings)[0]
+    with _connected(settings, ALWAYS_ON, nodes) as run:
+        # First, so that `turn_off` finds the nodes of a command that is killed.
+        _record(settings, [*dict.fromkeys([*before, *nodes])], {})
+        try:
+            started = run.start(choice, dscp, 0)
+        except CwError:
+            _record(settings, before, {})
+            raise
+    with _connected(settings, ALWAYS_ON, [node for node in before if node not in nodes]) as former:
+        former.stop()
+    _record(settings, nodes, run.left_out)
+    return started, run.left_out
+
+
+def turn_off(settings: Settings, nodes: Sequence[str]) -> dict[str, CwError]:
+    """End the run that is always on. Return the errors of the nodes that could not be told."""
+    with _connected(settings, ALWAYS_ON, nodes) as run:
+        errors = run.stop()
+    _record(settings, [], {})
+    return errors
+
+
+def always_on_verdict(
+    settings: Settings, seconds: float, required: Collection[str] = ()
+) -> NetworkVerdict | None:
+    """Judge the last `seconds` of the run that is always on; None if there is none.
+
+    :param required: as for `ProbeRun.verdict`. Nodes that are not in the run keep it from being clear.
+    """
+    nodes, left_out = _always_on(settings)
+    if not nodes:
+        return None
+    with _connected(settings, ALWAYS_ON, nodes) as run:
+        run.left_out = left_out | dict.fromkeys(set(required) - set(nodes), "it was not told to probe")
+        return run.verdict(min(seconds, HISTORY_SECONDS), required)
+
+
+def _always_on(settings: Settings) -> tuple[list[str], dict[str, str]]:
+    """Return the run's nodes that the cluster still has, and what was left out at its start."""
+    if settings.cluster is None or (found := open_store(settings).get(ALWAYS_ON_KEY)) is None:
+        return [], {}
+    known = ClusterFile.load(settings.cluster).nodes
+    return [node for node in found.document.get("nodes", ()) if node in known], found.document.get(
+        "left_out", {}
+    )
+
+
+def _record(settings: Settings, nodes: Sequence[str], left_out: Mapping[str, str]) -> None:
+    reasons = {name: why[:100] for name, why in left_out.items()}
+    document = {"schema": _SCHEMA, "nodes": list(nodes), "left_out": reasons} if nodes else None
+    open_store(settings).update(ALWAYS_ON_KEY, lambda _: document)

@@ -1,0 +1,366 @@
+"""What the probes say: which links are faulty, or that the network is clear, or why that is unsure. Pure.
+
+A link is named only if no other explains its probes as well. "Clear" holds only for links that were seen.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Literal
+
+import numpy as np
+
+from cw_snapshot.coordinator.diagnostics.fabric.clocks import PairDelays
+from cw_snapshot.coordinator.diagnostics.fabric.links import UNSEEN, LinkKind, LinkTable
+from cw_snapshot.coordinator.diagnostics.fabric.locate import SuspectLinks, find_suspects, link_totals
+from cw_snapshot.coordinator.diagnostics.fabric.readings import FlowReadings
+from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
+from cw_snapshot.errors import ExitCode
+
+LEAST_PROBES = 300
+"""A link with fewer is unknown: even if none is lost, it may lose 1 %."""
+MAX_CANDIDATES, MAX_DRAWN, MAX_UNKNOWN = 8, 600, 1000
+_USUAL_LOSS, _USUAL_LATE = 1e-5, 0.02
+"""What a healthy link may have. A host that is busy stamps some probes late."""
+_SEEN_SHARE = 0.99
+"""Of the links that flows cross, for "clear". In a large fabric, some route has always just changed."""
+_SLOW_SHARE = 0.75
+_LATE = f"over {LATE_NANOSECONDS / 1e6:g} ms"
+
+Symptom = Literal["loss", "queue"]
+_SYMPTOMS: tuple[Symptom, ...] = ("loss", "queue")
+
+
+@dataclass(frozen=True, slots=True)
+class FabricLink:
+    """One direction of a link. An end is a NIC (NODE:NAME), a switch, a group of NICs, or "?" if it is
+    hidden.
+    """
+
+    source: str
+    target: str
+    kind: Literal["nic", "switches", "group"]
+    port: str | None = None
+    """The address at which it enters a switch. It tells parallel links apart."""
+    node: str | None = None
+    """Whose NIC's link it is."""
+
+    def __str__(self) -> str:
+        return f"{self.source} -> {self.target}"
+
+    @property
+    def with_port(self) -> str:
+        return str(self) if self.port in (None, self.target) else f"{self} (port {self.port})"
+
+
+@dataclass(frozen=True, slots=True)
+class FabricFault:
+    link: FabricLink
+    symptom: Symptom
+    share: float
+    """Of its probes, those lost or late."""
+    evidence: str
+
+
+@dataclass(frozen=True, slots=True)
+class InconclusiveFinding:
+    """Why the network is not clear, although no link can be named for it."""
+
+    evidence: str
+    candidates: list[FabricLink] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class DrawnLink:
+    link: FabricLink
+    tiers: tuple[int, int]
+    """Of its ends: 0 for a NIC, 1 for a leaf, and so on."""
+    state: Literal["clear", "faulty", "candidate", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class OneWayDelay:
+    source: str
+    target: str
+    delay_us: float
+    error_us: float
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkVerdict:
+    faults: list[FabricFault]
+    doubts: list[InconclusiveFinding]
+    seconds: float
+    seen: int
+    """How many links have had `LEAST_PROBES`."""
+    least_probes: int
+    loss_bound: float
+    """At 95 % confidence, no link that was seen loses a larger share."""
+    unknown: list[FabricLink]
+    """Links with fewer probes, and ports in the cluster file that no flow enters by; at most
+    `MAX_UNKNOWN`.
+    """
+    untraced: Mapping[str, str]
+    """For each network without routes, why. Of it, only the links of NICs and groups are seen."""
+    silent: Mapping[str, str]
+    """For each node or NIC that is left out, why."""
+    drawn: list[DrawnLink]
+    """The traced links for a picture: all, or beyond `MAX_DRAWN` those at the ends of suspects."""
+    suspect_flows: list[int]
+    """The flows that cross a faulty link or a candidate. They are traced again before that is reported."""
+    unknown_count: int = 0
+    unseen_nodes: Collection[str] = ()
+    """Those with a link that is unknown."""
+    affected: Mapping[FabricLink, Collection[str]] = field(default_factory=dict)
+    """For a faulty link of a leaf, the nodes that it may slow. One higher up may slow any."""
+    unnamed: list[FabricFault] = field(default_factory=list)
+    """For each doubt that is surely a fault between switches, as of a whole spine, its first candidate."""
+    delays: list[OneWayDelay] = field(default_factory=list)
+    nodes: frozenset[str] = frozenset()
+    """Those whose probes were read."""
+    pod_network: bool = False
+    """Whether agents have probed from inside Kubernetes pods, which lack their nodes' NICs."""
+
+    @property
+    def subject(self) -> str:
+        """The name of what was judged."""
+        return "the pods' network" if self.pod_network else "the network"
+
+    @property
+    def not_probed(self) -> str:
+        """A sentence on the networks that the agents can't reach, or ""."""
+        if not self.pod_network:
+            return ""
+        return "not probed: NICs that the agents' pods lack, such as the nodes' RoCE or InfiniBand NICs"
+
+    @property
+    def state(self) -> Literal["faulty", "unsure", "clear"]:
+        return "faulty" if self.faults else "unsure" if self.doubts else "clear"
+
+    @property
+    def exit_code(self) -> ExitCode:
+        return {"faulty": ExitCode.FAILURES, "unsure": ExitCode.WARNINGS, "clear": ExitCode.OK}[self.state]
+
+    def fault_beyond(self, node: str) -> FabricFault | None:
+        """Return a fault between switches, if there is one and nothing speaks against this node's
+        own links.
+        """
+        doubted = (link for doubt in self.doubts for link in doubt.candidates)
+        suspects = [*(fault.link for fault in self.faults), *doubted]
+        left_out = node not in self.nodes or any(name.partition(":")[0] == node for name in self.silent)
+        if left_out or node in self.unseen_nodes or any(link.node == node for link in suspects):
+            return None
+        between = (fault for fault in (*self.faults, *self.unnamed) if fault.link.kind == "switches")
+        return next((fault for fault in between if node in self.affected.get(fault.link, [node])), None)
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "verdict": self.state,
+            "faults": list(map(asdict, self.faults)),
+            "doubts": list(map(asdict, self.doubts)),
+            "seconds": round(self.seconds, 1),
+            "links_seen": self.seen,
+            "least_probes": self.least_probes,
+            "loss_bound": self.loss_bound,
+            "links_unknown": self.unknown_count,
+            "unknown": list(map(asdict, self.unknown)),
+            "untraced": dict(self.untraced),
+            "silent": dict(self.silent),
+            "pod_network": self.pod_network,
+            "delays": list(map(asdict, self.delays)),
+        }
+
+
+@dataclass(frozen=True)
+class FabricAnalysis:
+    """Judges one reading. Without all NICs of the `required` nodes, or else of those that answer, the network
+    is not clear.
+    """
+
+    flows: FlowReadings
+    table: LinkTable
+    pairs: PairDelays
+    switches: Mapping[str, str] = field(default_factory=dict)
+    silent: Mapping[str, str] = field(default_factory=dict)
+    required: Collection[str] = ()
+    look_up: Callable[[str], str] = str
+    """Returns a name for a switch's address. It is asked only about suspects."""
+
+    def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
+        flows, table, count = self.flows, self.table, len(self.table.kinds)
+        faults, doubts, marks, suspect_flows = [], [], dict[int, bool](), []
+        affected, unnamed = dict[FabricLink, set[str]](), []
+        for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
+            faults.append(
+                FabricFault(self._link(nic, self.look_up), "loss", 1.0, "the NIC is down, or has no carrier")
+            )
+            marks |= {nic: True, len(flows.nics) + nic: True}
+        for symptom in symptoms:
+            probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
+            floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
+            for suspect in find_suspects(table.paths, probes, bad, count, floor):
+                links = [self._link(one, self.look_up) for one in suspect.links[:MAX_CANDIDATES]]
+                evidence = self._evidence(symptom, suspect)
+                fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
+                if suspect.certain:
+                    faults.append(fault)
+                else:
+                    doubts.append(InconclusiveFinding(evidence, links))
+                    if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
+                        unnamed.append(replace(fault, evidence=f"{evidence}; or on another between switches"))
+                affected |= self._affected(links[0], suspect)
+                marks |= {one: marks.get(one) or suspect.certain for one in suspect.links[:MAX_CANDIDATES]}
+                suspect_flows += flows.ids[suspect.flows].tolist()
+            # Flows whose route is not known can name no link, but do not clear any either.
+            tried, failed = (int(values[table.pathless].sum()) for values in (probes, bad))
+            if failed >= 3 + 3 * floor * tried:
+                what = "lost" if symptom == "loss" else "late"
+                doubts.append(
+                    InconclusiveFinding(
+                        f"{failed:,} probes {what} on flows whose route is changing, or has a switch "
+                        "that does not answer traces"
+                    )
+                )
+        if flows.sent.any() and (flows.hops < 0).all():
+            doubts = [
+                InconclusiveFinding(
+                    "no probe has arrived: a firewall must pass UDP between any ports of the nodes"
+                )
+            ]
+        if "queue" in symptoms:
+            doubts += self._standing_queues(marks)
+        probes_of, lost = (link_totals(table.paths, values, count) for values in (flows.sent, flows.lost))
+        seen = probes_of >= LEAST_PROBES
+        unseen = np.setdiff1d(
+            np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*marks], np.int64)
+        )
+        of_nics = {
+            one: flows.nics[one % len(flows.nics)].node
+            for one in unseen[unseen < 2 * len(flows.nics)].tolist()
+        }
+        doubts += self._gaps(
+            of_nics,
+            enough=bool(seen.sum() > _SEEN_SHARE * (seen.sum() + len(unseen))),
+            queues="queue" in symptoms,
+        )
+        unknown = [self._link(one) for one in unseen[:MAX_UNKNOWN].tolist()]
+        unknown += [
+            FabricLink(UNSEEN, self.switches[one], "switches", one)
+            for one in table.unused[: MAX_UNKNOWN - len(unknown)]
+        ]
+        bounds = (lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]
+        return NetworkVerdict(
+            faults=faults,
+            doubts=doubts,
+            seconds=flows.seconds,
+            seen=int(seen.sum()),
+            least_probes=int(probes_of[seen].min()) if seen.any() else 0,
+            loss_bound=min(1.0, float(bounds.max())) if seen.any() else 1.0,
+            unknown=unknown,
+            unknown_count=len(unseen) + len(table.unused),
+            unseen_nodes=set(of_nics.values()),
+            untraced=table.untraced,
+            silent=self.silent,
+            drawn=list(self._drawn(marks, seen.tolist())),
+            suspect_flows=suspect_flows,
+            nodes=frozenset(nic.node for nic in flows.nics),
+            affected=affected,
+            unnamed=unnamed,
+        )
+
+    def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
+        """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
+        flows, table = self.flows, self.table
+        if 1 not in table.tiers[ends := table.ends[suspect.links[0]]]:
+            return {}
+        on_leaf = np.flatnonzero(np.isin(table.ends[: len(flows.nics), 1], ends))
+        nics = np.concatenate([on_leaf, flows.source[suspect.flows], flows.target[suspect.flows]])
+        return {link: {flows.nics[nic].node for nic in np.unique(nics).tolist()}}
+
+    def _link(self, number: int, look_up: Callable[[str], str] = str) -> FabricLink:
+        table, nics = self.table, self.flows.nics
+        source, target = (look_up(table.names[end]) for end in table.ends[number])
+        port = self.flows.addresses[table.ports[number]] if table.ports[number] >= 0 else None
+        if table.kinds[number] == LinkKind.NIC:
+            return FabricLink(source, target, "nic", port, nics[number % len(nics)].node)
+        return FabricLink(
+            source, target, "group" if table.kinds[number] == LinkKind.GROUP else "switches", port
+        )
+
+    def _evidence(self, symptom: Symptom, suspect: SuspectLinks) -> str:
+        flows, own = self.flows, suspect.flows
+        bad = (flows.lost if symptom == "loss" else flows.late)[own]
+        what = "lost" if symptom == "loss" else f"{_LATE} late"
+        share = f"{100 * suspect.bad / suspect.probes:.3g} %"
+        parts = [
+            f"{suspect.bad:,} of {suspect.probes:,} probes {what} ({share}), "
+            f"on {np.count_nonzero(bad)} of {len(bad)} flows"
+        ]
+        if (
+            symptom == "loss"
+            and suspect.bad >= 5
+            and suspect.probes > 4 * suspect.bad
+            and not flows.lost_small[own].any()
+        ):
+            parts.append("only full-sized ones, so compare the MTUs")
+        if self.table.kinds[suspect.links[0]] == LinkKind.TRACES_END:
+            parts.append("their traces end there, so check the next link, the next switch and its link back")
+        return "; ".join(parts)
+
+    def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:
+        """A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
+        round trips, which have no direction.
+        """
+        targets, count = self.pairs.lines.target, len(self.flows.nics)
+        slow, peers = np.bincount(targets, self.pairs.slow, count), np.bincount(targets, minlength=count)
+        for nic in np.flatnonzero((slow > 1) & (slow >= _SLOW_SHARE * peers)).tolist()[:MAX_CANDIDATES]:
+            if marks.keys().isdisjoint(links := (nic, count + nic)):
+                marks |= dict.fromkeys(links, False)
+                what = (
+                    f"even the fastest round trips of {self.flows.nics[nic]} are {_LATE} longer than others"
+                )
+                yield InconclusiveFinding(
+                    f"{what}: a standing queue, or a long cable",
+                    [self._link(one, self.look_up) for one in links],
+                )
+
+    def _gaps(
+        self, unseen: Mapping[int, str], *, enough: bool, queues: bool
+    ) -> Iterator[InconclusiveFinding]:
+        """Yield what should have been seen, and was not."""
+        required, flows = set(self.required), self.flows
+        if absent := [name for name in self.silent if name.partition(":")[0] in required]:
+            more = f", and {len(absent) - 1} more" * (len(absent) > 1)
+            yield InconclusiveFinding(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
+        if (few := [link for link, node in unseen.items() if node in required or not required]) or not enough:
+            yield InconclusiveFinding(
+                f"too few probes have been counted: a link needs {LEAST_PROBES}",
+                list(map(self._link, few[:MAX_CANDIDATES])),
+            )
+        elif queues:
+            arrived = np.bincount(flows.source, flows.sent - flows.lost, len(flows.nics))
+            untimed = (arrived >= LEAST_PROBES) & (
+                np.bincount(flows.source, flows.timed, len(flows.nics)) == 0
+            )
+            nodes = Counter(
+                flows.nics[nic].name for nic in np.flatnonzero(untimed) if flows.nics[nic].node in required
+            )
+            if nodes:
+                yield InconclusiveFinding(
+                    f"queues can't be seen: no timestamps of {', '.join(nodes)} yet, or none from its driver"
+                )
+
+    def _drawn(self, marks: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:
+        ends, tiers = self.table.ends, self.table.tiers[self.table.ends]
+        chosen = (tiers >= 0).all(axis=1)
+        if chosen.sum() > MAX_DRAWN:
+            chosen &= np.isin(ends, ends[list(marks)]).any(axis=1)
+        numbers = sorted(np.flatnonzero(chosen).tolist(), key=lambda one: one not in marks)[:MAX_DRAWN]
+        for one in numbers:
+            link, heights = self._link(one), (int(tiers[one, 0]), int(tiers[one, 1]))
+            if one in marks:
+                yield DrawnLink(link, heights, "faulty" if marks[one] else "candidate")
+            else:
+                yield DrawnLink(link, heights, "clear" if seen[one] else "unknown")

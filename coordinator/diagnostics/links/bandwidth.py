@@ -1,0 +1,287 @@
+"""Measure the links between nodes, for `network test`. The command starts each round, so the nodes need no
+common clock.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from functools import partial
+from itertools import cycle
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.diagnostics.links.faults import LinkFault, PathComparison, PathResult
+from cw_snapshot.coordinator.diagnostics.links.rounds import (
+    Networks,
+    NicPath,
+    NicUnderTest,
+    max_rounds,
+    networks_of,
+    rounds,
+)
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    AnswerT,
+    LinkListenQuestion,
+    LinkMeasureQuestion,
+    LinkTestQuestion,
+    PathJson,
+    QuestionT,
+    Topic,
+)
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.network.netns import matches_ifname
+
+_SHORTEST_ROUND, _LONGEST_ROUND = 0.3, 2.0
+_SENDING, _PATIENCE = 0.25, 0.9
+"""Two fractions of the time of one round of a link test: for how long data is sent, and how long a node may
+take for its whole measurement.
+"""
+_FIRST_PASS = 2 / 3
+"""The fraction of a link test's time for measuring every pair of NICs once; the rest is for measuring the bad
+ones again.
+"""
+_REPEATS = 3
+_OPENING, _CLOSING = 1.5, 0.5
+"""Seconds of a link test's time limit that are reserved for setting up before the first measurement, and for
+finishing after the last.
+"""
+
+
+class NoSharedNetworkError(CwError):
+    """No chosen NIC of {nodes} is in a subnet with one of another node.
+
+    Fix: check --nodes and --nics. `cw-snapshot network audit` also tests across routers.
+    """
+
+    code = "no-shared-network"
+    exit_code = ExitCode.REFUSED
+
+
+class LinkTestTooShortError(CwError):
+    """The {rounds} rounds of this link test do not fit into {seconds:g} s.
+
+    Fix: give --within {needed}s or more, or test fewer nodes.
+    """
+
+    code = "too-little-time"
+    exit_code = ExitCode.REFUSED
+
+
+class LinkTestTimeoutError(CwError):
+    """The agents answered too slowly to test every link within {seconds:g} s.
+
+    Fix: allow more time with --within.
+    """
+
+    code = "out-of-time"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class LinkTestReport:
+    comparison: PathComparison
+    faults: list[LinkFault]
+    tries: Mapping[NicPath, int]
+    notes: list[str]
+    seconds: float
+
+    @property
+    def exit_code(self) -> ExitCode:
+        if any(fault.state == "dead" for fault in self.faults):
+            return ExitCode.FAILURES
+        return ExitCode.WARNINGS if self.faults else ExitCode.OK
+
+    def to_json(self) -> dict[str, Any]:
+        found = self.comparison
+        return {
+            "faults": list(map(asdict, self.faults)),
+            "networks": [
+                {"network": name, "nics": list(map(str, nics)), "usual_rate": round(found.usual[name])}
+                for name, nics in found.networks.items()
+            ],
+            "paths": [
+                {"from": str(path[0]), "to": str(path[1]), "rate": round(result.rate)}
+                | {"error": result.error or None, "bad": path in found.bad, "tries": self.tries[path]}
+                for path, result in sorted(found.results.items())
+            ],
+            "notes": self.notes,
+            "seconds": round(self.seconds, 3),
+            "exit_code": int(self.exit_code),
+        }
+
+
+def least_seconds(count: int) -> int:
+    """Return the time that a link test of `count` rounds must be given."""
+    return math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
+
+
+def round_seconds(count: int, seconds: float) -> float:
+    """Return the seconds that each round of a link test gets, if `count` rounds must fit into `seconds`. A
+    round measures several pairs of NICs at once.
+
+    :raises LinkTestTooShortError: a round would be too short to measure anything.
+    """
+    if seconds < (needed := least_seconds(count)):
+        raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
+    return min(_LONGEST_ROUND, (seconds - _OPENING - _CLOSING) * _FIRST_PASS / count)
+
+
+def run_link_test(
+    cluster: Cluster,
+    nodes: Sequence[str],
+    choice: str,
+    seconds: float,
+    factor: float,
+    tell: Callable[[str], None],
+    group: Callable[[Sequence[NicUnderTest]], Networks] = networks_of,
+    at_least: float = 0,
+) -> LinkTestReport:
+    """Measure the rate between all pairs of the chosen NICs of `nodes`, within `seconds`.
+
+    :param factor: a pair is slow if the usual rate in its subnet is more than this many times its own.
+    :param group: finds the NICs that should reach each other.
+    :param at_least: repeat the rounds until so many seconds have passed.
+    :raises CwError: the test can't be done as asked, or an agent does not answer.
+    """
+    began = time.monotonic()
+    round_seconds(2 * (len(nodes) - 1 + len(nodes) % 2), seconds)  # even with one NIC each
+    with cluster.connect(nodes) as clients:
+        test = _LinkTest(clients, began + seconds - _CLOSING)
+        answers = test.ask(topics.NICS, {node: LinkTestQuestion(key=test.key) for node in nodes})
+        every = (NicUnderTest(node, **nic) for node in nodes for nic in answers[node]["nics"])
+        nics = [nic for nic in every if matches_ifname(choice, nic.name)]
+        networks = group(nics)
+        tested = {nic for members in networks.values() for nic in members}
+        missing = list(missing_nics(networks, nodes))
+        # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
+        expected = {nic.node for nic in nics} if missing else set(nodes)
+        if apart := sorted(expected - {nic.node for nic in tested}):
+            raise NoSharedNetworkError(nodes=", ".join(apart))
+        length = round_seconds(max_rounds(networks), seconds)
+        plan = list(rounds(networks))
+        tell(f"testing {len(tested)} NICs in {len(plan)} rounds, for at most {seconds:g} s")
+        try:
+            test.listen(sorted(tested), length)
+            if not all(test.measure(paths, length) for paths in plan):
+                raise LinkTestTimeoutError(seconds=seconds)
+            for paths in cycle(plan):
+                if time.monotonic() - began >= at_least or not test.measure(paths, length):
+                    break
+            # Other load can only slow a path, so its best result counts.
+            for _ in range(_REPEATS):
+                bad = PathComparison(networks, test.results, factor).bad
+                for paths in plan:
+                    test.measure([path for path in paths if path in bad], length)
+        finally:
+            test.close()
+    found = PathComparison(networks, test.results, factor)
+    notes = [
+        f"{nic} ({nic.address}) was not tested: it is alone in its subnet, or its address is not unique"
+        for nic in nics
+        if nic not in tested
+    ]
+    if once := sum(test.tries[path] == 1 for path in found.bad):
+        notes.append(f"there was no time to measure {once} bad paths again")
+    faults = [*missing, *found.faults()]
+    return LinkTestReport(found, faults, test.tries, notes, time.monotonic() - began)
+
+
+def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault]:
+    """Yield a fault for each node that has no NIC in a subnet in which most nodes have one. The measurements
+    can't show this, because a NIC that is gone, or has lost its address, is not tested.
+    """
+    known = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
+    for network, nics in networks.items():
+        present = {nic.node for nic in nics}
+        name = Counter(nic.name for nic in nics).most_common(1)[0][0]
+        for node in nodes:
+            if 2 * len(present) > len(nodes) and node not in present and (node, name) not in known:
+                why = f"no address of its own in this network, unlike {len(present)} other nodes"
+                yield LinkFault("nic", "dead", network, [f"{node}:{name}"], why)
+
+
+class _LinkTest:
+    """Makes a link test's calls to the agents. None of them outlasts the deadline."""
+
+    def __init__(self, clients: Mapping[str, AgentClient], deadline: float) -> None:
+        self._clients, self._deadline = clients, deadline
+        self.key = secrets.token_hex(32)
+        self._ports: dict[NicUnderTest, int] = {}
+        self._unusable: dict[NicUnderTest, str] = {}
+        self.results: dict[NicPath, PathResult] = {}
+        self.tries: Counter[NicPath] = Counter()
+
+    def _seconds_left(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
+
+    def ask(self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]) -> dict[str, AnswerT]:
+        def one(node: str) -> AnswerT:
+            limit = min(CALL_TIMEOUT, timedelta(seconds=self._seconds_left()))
+            return self._clients[node].ask(topic, questions[node], limit)
+
+        return answers_of(ask_all({node: partial(one, node) for node in questions}))
+
+    def listen(self, nics: Sequence[NicUnderTest], length: float) -> None:
+        addresses: dict[str, dict[str, str]] = defaultdict(dict)
+        for nic in nics:
+            addresses[nic.node][nic.name] = nic.ip
+        questions = {
+            node: LinkListenQuestion(nics=own, seconds=self._seconds_left(), patience=length, key=self.key)
+            for node, own in addresses.items()
+        }
+        answers = self.ask(topics.LINK_LISTEN, questions)
+        for nic in nics:
+            if why := answers[nic.node]["errors"].get(nic.name) if nic.carrier else "no carrier":
+                self._unusable[nic] = why
+            else:
+                self._ports[nic] = answers[nic.node]["ports"][nic.name]
+
+    def measure(self, paths: Sequence[NicPath], length: float) -> bool:
+        """Measure the rates of these (sender, receiver) NICs at the same time, in at most `length` seconds.
+        Return False if the test's time is up.
+        """
+        if self._seconds_left() < length:
+            return False
+        found, by_node = {}, defaultdict(list)
+        for sender, receiver in paths:
+            if why := self._unusable.get(sender) or self._unusable.get(receiver):
+                found[sender, receiver] = PathResult(0, why)
+            else:
+                by_node[receiver.node].append((sender, receiver))
+        questions = {
+            node: LinkMeasureQuestion(
+                paths=[self._path_request(*path) for path in own],
+                seconds=length * _SENDING,
+                patience=length * _PATIENCE,
+                key=self.key,
+            )
+            for node, own in by_node.items()
+        }
+        try:
+            answers = self.ask(topics.LINK_MEASURE, questions)
+        except CwError:
+            if self._seconds_left() > _SHORTEST_ROUND:
+                raise
+            return False
+        for node, own in by_node.items():
+            found.update(zip(own, (PathResult(**one) for one in answers[node]["results"]), strict=True))
+        for path, result in found.items():
+            self.results[path] = max(self.results.get(path, result), result, key=lambda one: one.rate)
+        self.tries.update(paths)
+        return True
+
+    def _path_request(self, sender: NicUnderTest, receiver: NicUnderTest) -> PathJson:
+        return {"nic": receiver.name, "address": receiver.ip, "peer": sender.ip, "port": self._ports[sender]}
+
+    def close(self) -> None:
+        self._deadline += _CLOSING
+        with suppress(CwError):  # a node that misses this stops listening at the deadline
+            self.ask(topics.LINK_CLOSE, {node: LinkTestQuestion(key=self.key) for node in self._clients})

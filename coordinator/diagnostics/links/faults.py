@@ -1,0 +1,167 @@
+"""Explain the slow and dead NIC-to-NIC paths of a link test by the fewest faulty NICs, switches and pairs of
+NICs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median, median_high
+from typing import Literal
+
+from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicPath, NicUnderTest
+
+LinkFaultKind = Literal["pair", "nic", "switch"]
+
+
+@dataclass(frozen=True, slots=True)
+class PathResult:
+    rate: float
+    """The bytes per second measured from one NIC to another; 0 if the measurement failed."""
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFault:
+    kind: LinkFaultKind
+    state: Literal["slow", "dead"]
+    network: str
+    nics: list[str]
+    evidence: str
+
+
+def rate_text(rate: float) -> str:
+    """Format a rate in Mbit/s or Gbit/s.
+
+    :param rate: bytes per second.
+    """
+    return f"{rate * 8e-9:.1f} Gbit/s" if rate >= 125e6 else f"{rate * 8e-6:.1f} Mbit/s"
+
+
+class PathComparison:
+    """Compares the measured rate of each path from one NIC to another with the usual rate in its subnet.
+
+    :param factor: a path is slow if the usual rate is more than this many times its own.
+    """
+
+    def __init__(self, networks: Networks, results: Mapping[NicPath, PathResult], factor: float) -> None:
+        self.networks, self.results = networks, results
+        home = {nic: name for name, nics in networks.items() for nic in nics}
+        self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
+        for path in results:
+            self.paths[home[path[0]]].append(path)
+        self.usual = {name: self._usual(paths) for name, paths in self.paths.items()}
+        # A network that is slow as a whole shows only beside another one of the same nominal speed.
+        speed = {name: median_high(nic.speed for nic in nics) for name, nics in networks.items()}
+        self._expected = {}
+        for name, own in self.usual.items():
+            best = max(rate for other, rate in self.usual.items() if speed[other] == speed[name])
+            self._expected[name] = best if own * factor < best else own
+        self.bad = {
+            path
+            for path, result in results.items()
+            if not result.rate or result.rate * factor < self._expected[home[path[0]]]
+        }
+
+    def _usual(self, paths: Sequence[NicPath]) -> float:
+        """Return the rate that counts as normal for these NIC-to-NIC paths: the one that the fastest sixth of
+        them reach. Even if half of the NICs are slow, that many paths join two good ones.
+        """
+        rates = sorted(rate for path in paths if (rate := self.results[path].rate))
+        # One lucky path sets no standard, unless there are only two.
+        return rates[-max(len(rates) // 6, 2) if len(rates) > 2 else -1] if rates else 0.0
+
+    def faults(self) -> list[LinkFault]:
+        """Return the faulty NICs, switches and pairs of NICs that explain the bad paths, dead ones before
+        slow ones.
+        """
+        found = []
+        for name, paths in self.paths.items():
+            dead = {path for path in paths if not self.results[path].rate}
+            alive = [path for path in paths if path not in dead]
+            for among, bad in ((paths, dead), (alive, self.bad.intersection(alive))):
+                found += [self._fault(name, *cause) for cause in _causes(among, bad)]
+        return sorted(found, key=lambda fault: fault.state)
+
+    def _fault(
+        self, network: str, kind: LinkFaultKind, nics: Sequence[NicUnderTest], paths: Sequence[NicPath]
+    ) -> LinkFault:
+        rate = median(self.results[path].rate for path in paths)
+        if rate:
+            what = f"{rate_text(rate)} instead of {rate_text(self._expected[network])}"
+        else:
+            what = Counter(self.results[path].error for path in paths).most_common(1)[0][0]
+        if len(paths) == 1:
+            where = f"from {paths[0][0]} to {paths[0][1]}"
+        elif kind == "pair":
+            where = "both ways"
+        elif kind == "switch":
+            whole = {nic for path in paths for nic in path} == set(nics)
+            where = "between all of them" if whole else "between them and the rest of the network"
+        else:
+            ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
+            where = f"{' and '.join(ways)}, on {len(paths)} paths"
+        return LinkFault(kind, "slow" if rate else "dead", network, list(map(str, nics)), f"{what} ({where})")
+
+
+def _causes(
+    paths: Sequence[NicPath], bad: set[NicPath]
+) -> Iterator[tuple[LinkFaultKind, list[NicUnderTest], list[NicPath]]]:
+    """Yield each suspected NIC, switch or pair of NICs: the kind of fault, its NICs, and the slow or dead
+    paths that it explains and no earlier suspect does.
+    """
+    if not bad:
+        return
+    left = set(bad)
+    for kind, nics in _suspects(paths, bad):
+        explained = [path for path in left if (path[0] in nics) != (path[1] in nics)]
+        if kind == "switch" and not explained:  # the whole network
+            explained = [path for path in left if nics.issuperset(path)]
+        if explained:
+            left.difference_update(explained)
+            yield kind, sorted(nics), sorted(explained)
+    pairs = defaultdict(list)
+    for path in sorted(left):
+        pairs[min(path), max(path)].append(path)
+    for pair, explained in pairs.items():
+        yield "pair", list(pair), explained
+
+
+def _suspects(
+    paths: Sequence[NicPath], bad: set[NicPath]
+) -> Iterator[tuple[LinkFaultKind, set[NicUnderTest]]]:
+    nics = {nic for path in paths for nic in path}
+    for nic in sorted(nics):
+        if not nic.carrier:
+            nics.remove(nic)
+            yield "nic", {nic}
+    paths = [path for path in paths if nics.issuperset(path)]
+    if len(nics) < 3:
+        return  # either end may be at fault
+    if bad.issuperset(paths):
+        yield "switch", nics
+        return
+    tried = Counter(end for path in paths for end in enumerate(path))
+    failed = Counter(end for path in paths if path in bad for end in enumerate(path))
+    sides = _sides(nics, (path for path in paths if path not in bad and path[::-1] not in bad))
+    for side in sides[:-1]:
+        if len(side) > 1:
+            nics -= side
+            yield "switch", side
+    # As sender or as receiver, nearly all of its paths are bad. The worst first: it may explain the others.
+    for end in sorted(failed, key=lambda end: (-failed[end] / tried[end], end)):
+        if end[1] in nics and failed[end] > max(1, 0.8 * tried[end]):
+            yield "nic", {end[1]}
+
+
+def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
+    """Split the NICs into groups whose members reach each other over paths that tested good, smallest group
+    first.
+    """
+    side = {nic: {nic} for nic in nics}
+    for one, other in good:
+        if side[one] is not side[other]:
+            joined = side[one] | side[other]
+            side.update(dict.fromkeys(joined, joined))
+    return sorted((side[nic] for nic in sorted(nics) if nic == min(side[nic])), key=len)

@@ -1,0 +1,93 @@
+"""Measure how fast this machine does the work of a take, to predict pauses. The result is kept in the state
+directory until the next boot.
+
+Other load can only slow a measurement, so the fastest one counts. Measurements are repeated, at short
+intervals at first, so one from a busy moment is soon replaced.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.state.directory import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.preflight.prediction import calibration
+from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
+
+_SCHEMA = "cw-snapshot/machine/1"
+_NAMES = tuple(field.name for field in fields(Calibration))
+_FIRST_AGAIN_SECONDS, _LATER = 5.0, 4
+AGAIN_AFTER_SECONDS = 600.0
+"""The longest time between two measurements of this machine's speed; the first ones after boot follow each
+other sooner.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class _SavedCalibration:
+    pace: Calibration
+    at: float
+    """When this machine's speed was last measured, in seconds of CLOCK_BOOTTIME."""
+    count: int
+    """How many times this machine's speed has been measured since boot."""
+
+    @property
+    def holds_until(self) -> float:
+        again = _FIRST_AGAIN_SECONDS * float(_LATER) ** min(self.count - 1, 10)
+        return self.at + min(again, AGAIN_AFTER_SECONDS)
+
+
+def current_calibration(state_dir: Path) -> Calibration:
+    """Return the fastest timings measured on this machine since boot, from which a take's pause is predicted;
+    measure again first if that is due. If measuring fails, return earlier or default timings, because a
+    failed prediction must not fail a take.
+    """
+    path = state_dir / "machine.json"
+    boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
+    try:
+        known = _saved(read_json(path), boot)
+    except StateDamagedError:
+        known = None  # will be rewritten
+    if known is not None and now < known.holds_until:
+        return known.pace
+    try:
+        found = calibration.measure()
+    except OSError:
+        return known.pace if known else replace(Calibration(), cores=calibration.cores())
+    if known is not None:
+        found = best(known.pace, found)
+    try:
+        make_private_dir(state_dir)
+        count = known.count + 1 if known else 1
+        document = {"schema": _SCHEMA, "boot": boot, "at": now, "count": count, "pace": asdict(found)}
+        write_json(path, document)
+    except OSError:
+        return found
+    return found
+
+
+def best(one: Calibration, other: Calibration) -> Calibration:
+    """Combine two measurements of this machine's speed, taking the shorter time for each thing measured."""
+    return replace(
+        one,
+        page_seconds=min(one.page_seconds, other.page_seconds),
+        byte_seconds=min(one.byte_seconds, other.byte_seconds),
+        look_seconds=min(one.look_seconds, other.look_seconds),
+    )
+
+
+def _saved(document: Any, boot: str) -> _SavedCalibration | None:
+    """Parse the saved measurement of this machine's speed. Return None if it is invalid, from an earlier
+    boot, or from a different number of cores.
+    """
+    try:
+        if document["schema"] != _SCHEMA or document["boot"] != boot:
+            return None
+        known = Calibration(**{name: document["pace"][name] for name in _NAMES})
+        kept = _SavedCalibration(known, float(document["at"]), int(document["count"]))
+    except (KeyError, TypeError, ValueError):
+        return None
+    return kept if known.cores == calibration.cores() else None

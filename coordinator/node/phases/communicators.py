@@ -1,0 +1,290 @@
+"""Destroying and recreating the NCCL communicators of one tree, for a take or a migration
+(docs/internals/nccl.md).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from typing import cast
+
+from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    QuiesceReply,
+    QuiesceReport,
+    QuiesceStep,
+    RankGroupJson,
+    RankStatus,
+)
+from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
+from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
+from cw_snapshot.snapshot.gpu.nccl.control import (
+    POLL_SECONDS,
+    NcclFailedError,
+    NcclRanks,
+    NcclStatus,
+    describe_statuses,
+    polls,
+)
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+
+
+class NoQuiescePointError(CwError):
+    """The ranks did not reach a common point in their NCCL calls. The take has changed nothing in the job.
+
+    Fix: try again when all ranks train: a rank that evaluates or saves alone holds up the others. If a
+    communicator lacks a rank that has exited, stop the job and restore its last snapshot.
+    """
+
+    code = "no-cut"
+    exit_code = ExitCode.ABORTED
+
+
+class NcclUnreachableError(CwError):
+    """The ranks don't all reach each other over any NIC on which NCCL could make its communicators anew, so a
+    take or migration would end the job. Nothing was stopped.
+
+    Fix: repair the link, which `cw-snapshot network test` finds. To restore elsewhere instead, use
+    `take --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME
+    names, or else NCCL_SOCKET_IFNAME.
+    """
+
+    code = "nccl-unreachable"
+    exit_code = ExitCode.REFUSED
+
+
+class NcclRefusedError(CwError):
+    """The job can't be taken even with its NCCL communicators destroyed. They were recreated; the job runs
+    on.
+
+    Fix: see each finding. `take --force` tries anyway, and may lose the job.
+    """
+
+    code = "nccl-refused"
+    exit_code = ExitCode.REFUSED
+
+
+class NcclLostError(CwError):
+    """The job's NCCL communicators could not be recreated, so its ranks here were killed.
+
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If they only need longer, raise
+    the setting `nccl_timeout`.
+    """
+
+    code = "nccl-lost"
+    exit_code = ExitCode.HARMED
+
+
+class TreeCommunicators:
+    """Has the ranks of one tree destroy their communicators at a point that all ranks of the job agree on,
+    and recreate them afterwards. Call the methods in the order they are defined; :meth:`conclude` is the way
+    on from any state.
+
+    If this process dies, the ranks stop waiting for it after a while, and recreate them by themselves.
+
+    :param find_tree: returns the tree as it is now; None if it does not run here.
+    :param limit: the setting `nccl_timeout`.
+    :param confer: exchanges one round with the coordinator; None if this tree is the whole job.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        find_tree: Callable[[], Tree | None],
+        limit: timedelta,
+        confer: Callable[[QuiesceReport], QuiesceReply] | None,
+    ) -> None:
+        self._job, self._find_tree = job, find_tree
+        self._limit = self._up_limit = limit
+        self._lease = deadlines.nccl_lease(limit)
+        self._alone = confer is None
+        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)))
+        self._confer = confer or (lambda report: rounds({"": report}, time.monotonic())[""])
+        self.ranks = NcclRanks(())
+        """The ranks whose NCCL calls we hold back."""
+        self.marks: dict[str, float] = {}
+        """The time (CLOCK_MONOTONIC) of each event, by name: calls held back (`frozen`), quiesce point
+        reached (`cut`), and communicators destroyed (`down`).
+        """
+        self._destroying = False
+        self._lost: NcclLostError | None = None
+        self._cause: list[str] = []
+        self._renewing = ExitStack()
+
+    def _find_ranks(self) -> NcclRanks:
+        tree = self._find_tree()
+        return NcclRanks(member.pid for member in (tree.living if tree else ()))
+
+    def filter_findings(self, findings: list[Finding]) -> list[Finding]:
+        """Return preflight's findings without those that DOWN resolves, and with those that prevent it."""
+        return nccl_findings.before_teardown(findings, self._find_ranks().send("status"))
+
+    def choose_nics(self, *, force: bool = False) -> list[Finding]:
+        """Test which NICs reach the other nodes, and choose those over which the ranks will recreate their
+        communicators. This is done before the pause, because testing a dead NIC takes seconds.
+
+        :param force: go on even if no NIC works.
+        """
+        with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
+            described = [cast(RankGroupJson, group.to_json()) for group in groups]
+            reply = self._confer({**BUSY_REPORT, "sites": described})
+            while reply["step"] == QuiesceStep.PROBE:
+                patience = deadlines.nccl_probe(self._limit)
+                asked = zip(groups, reply["values"], strict=True)
+                reply = self._confer(
+                    {"reached": [group.reachable_nics(targets, patience) for group, targets in asked]}
+                )
+        if reply["step"] == QuiesceStep.REFUSE and not force:
+            raise NcclUnreachableError(evidence=reply["why"])
+        if reply["step"] != QuiesceStep.BIND:
+            return []
+        for group, nic in zip(groups, reply["values"], strict=True):
+            group.bind(nic)
+        return list(nccl_findings.check_nics(reply.get("avoided", ()), reply.get("unchecked", ())))
+
+    def _freeze(self) -> list[NcclStatus]:
+        self.ranks, self.marks = self._find_ranks(), {"frozen": time.monotonic()}
+        statuses = self.ranks.send(f"freeze {_ms(self._lease)}")
+        self._keep_frozen()
+        return statuses
+
+    def _keep_frozen(self) -> None:
+        self._renewing.close()
+        self._renewing.enter_context(self.ranks.lease_renewed(self._lease / 5))
+
+    def quiesce(self, gpu_bytes: int) -> None:
+        """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
+
+        :param gpu_bytes: the GPU memory that a tree may have to get back before its ranks can come up.
+        """
+        statuses = self._freeze()
+        while True:
+            _expect(statuses, "frozen")
+            reply = self._confer(
+                {"statuses": [cast(RankStatus, {**one, "settings": {}}) for one in statuses]}
+            )
+            if reply["step"] == QuiesceStep.FAIL:
+                raise NoQuiescePointError(evidence=reply["why"])
+            if reply["step"] == QuiesceStep.ARM:
+                break
+            if reply["step"] == QuiesceStep.RETRY:
+                self.ranks.send("thaw")
+                time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
+                statuses = self._freeze()
+            elif reply["step"] == QuiesceStep.TARGET or reply["step"] == QuiesceStep.PREPARE:
+                self.ranks.send(reply["step"], reply["values"])
+                time.sleep(POLL_SECONDS)
+                statuses = self.ranks.send("status")
+            else:
+                raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
+        self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
+        _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
+        self.marks["cut"] = time.monotonic()
+
+    def down(self, *, verify: bool = True, force: bool = False) -> None:
+        """Destroy the communicators.
+
+        :param verify: prove that nothing of them is left that would keep the tree from being dumped.
+        """
+        self._destroying = True
+        for _ in polls(self._limit):
+            statuses = self.ranks.send("down")
+            if all(status["state"] != "going-down" for status in statuses):
+                break
+        _expect(statuses, "down")
+        if late := set(self._find_ranks().pids) - set(self.ranks.pids):
+            raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
+        if statuses and verify:
+            self._verify_down(force=force)
+        self.marks["down"] = time.monotonic()
+
+    def _verify_down(self, *, force: bool) -> None:
+        for _ in range(3):  # threads take a moment to exit
+            time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+            tree = self._find_tree()
+            found = nccl_findings.after_teardown(tree) if tree else []
+            if not (bad := remaining_refusals(found, force=force)):
+                return
+        raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
+
+    def check_down(self) -> None:
+        """Renew the ranks' lease, and check that none has come up by itself."""
+        _expect(self.ranks.send("renew"), "down")
+
+    def stop_renewing(self) -> None:
+        """Call this before the ranks' threads are held or stopped: their lease then stands still, and criu
+        can't dump a waiting caller.
+        """
+        self._renewing.close()
+
+    def check_complete(self, tree: Tree) -> None:
+        """Check that the stopped tree has all its ranks."""
+        if gone := set(self.ranks.pids) - {member.pid for member in tree.living}:
+            raise NcclFailedError(pid=min(gone), why="it has exited")
+
+    def follow_tree(self) -> None:
+        """After a migration's commit, go on with the ranks that run here now: a destination has got some, and
+        a source has none any more.
+        """
+        self.ranks = self._find_ranks()
+
+    def note_cause(self, error: BaseException | None) -> None:
+        """Keep the error that ended the operation, as evidence in case the ranks don't come up."""
+        if isinstance(error, CwError) and not isinstance(error, NcclLostError):
+            self._cause = [f"before that: {error.message}", *error.evidence]
+
+    def resume(self, *, aborted: bool) -> list[Finding]:
+        """Have the ranks recreate their communicators, and wait for that. A failure is only noted here and
+        raised by :meth:`conclude`, because a take's snapshot may still become durable.
+
+        :param aborted: the coordinator has sent ABORT, so we know every phase that others were told to run.
+        """
+        others_may_be_down = not self._alone and "cut" in self.marks and not aborted
+        if not (self._destroying or others_may_be_down):
+            self.ranks.try_send("thaw")
+        left, notes = self.ranks.resume(deadlines.nccl_resumed(self._up_limit)), []
+        if any(status["state"] == "lost" for status in left):
+            self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
+            self._lost = NcclLostError(job=self._job, evidence=describe_statuses(left))
+        elif left:
+            what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
+            notes = [Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(left)), fix)]
+        self.ranks = NcclRanks(())
+        return notes
+
+    def conclude(self, *, aborted: bool) -> list[Finding]:
+        """Do :meth:`resume`, unless that is done.
+
+        :raises NcclLostError: the ranks did not come up, and the tree was killed.
+        """
+        notes = self.resume(aborted=aborted)
+        self._renewing.close()
+        lost, self._lost = self._lost, None
+        if lost is not None:
+            with suppress(CwError):
+                if tree := self._find_tree():
+                    trees.kill(tree.members)
+            lost.evidence += self._cause
+            raise lost
+        return notes
+
+
+def _ms(time_: timedelta) -> int:
+    return round(time_.total_seconds() * 1000)
+
+
+def _expect(statuses: list[NcclStatus], state: str) -> None:
+    for status in statuses:
+        if status["refusals"]:
+            raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")
+        if status["state"] != state or status["why"]:
+            why = status["why"][:300] or f"it is {status['state'][:20]}, not {state}"
+            raise NcclFailedError(pid=status["pid"], why=why)

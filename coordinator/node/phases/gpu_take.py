@@ -1,0 +1,106 @@
+"""One node's part of the take of a job that may use GPUs."""
+
+from __future__ import annotations
+
+import time
+
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.node.phases.take import TakeParticipant
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.coordinator.state.jobs.termination import killed_on_purpose
+from cw_snapshot.snapshot.gpu.backend import (
+    GpuCopyLostError,
+    GpuLockCrashedError,
+    GpuLostError,
+    GpuStateRejectedError,
+)
+from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
+from cw_snapshot.snapshot.take.arena_take import ArenaTreeTake
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
+
+
+class GpuTakeParticipant(TakeParticipant):
+    """A :class:`TakeParticipant` that moves GPU memory to the host before the usual phases.
+
+    The tree is paused from the moment that the driver locks its GPUs, also while it waits for other nodes
+    that have more GPU memory to copy.
+    """
+
+    _preflight_result: PreflightResult
+    """The result of preflight. It runs before the GPUs are locked (phase PLAN), and is reported later, when
+    criu starts (phase OPEN).
+    """
+
+    def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        self._kind = ArenaTreeTake if self._settings.gpu_custom_storage else GpuTreeTake
+
+    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
+        assert isinstance(node, GpuTreeTake)
+        return node.count_gpus(facts)
+
+    def _handlers(self) -> dict[Phase, PhaseHandler]:
+        return {
+            **super()._handlers(),
+            **take_messages.PREPARED.run_by(self._prepare),
+            Phase.LOCK: self._lock,
+            Phase.HOLD: self._hold,
+            **take_messages.RELEASE.run_by(self._release),
+        }
+
+    @property
+    def _with_gpus(self) -> GpuTreeTake:
+        node = self._tree_take
+        assert isinstance(node, GpuTreeTake)
+        return node
+
+    def _prepare(self) -> take_messages.PreparedResult:
+        self._preflight_result = self._preflight()
+        self._with_gpus.prepare()
+        return {"record": self._preflight_result["record"]}
+
+    def _lock(self) -> None:
+        self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        self._with_gpus.lock()
+
+    def _hold(self) -> None:
+        self._with_gpus.hold()
+
+    def _open(self) -> PreflightResult:
+        self._with_gpus.open()
+        return self._preflight_result
+
+    def _stop_tree(self) -> None:
+        self.pause_limit = self._settings.pause_limit.total_seconds()
+        super()._stop_tree()
+
+    def _go(self) -> PauseEndResult:
+        if not self._request.stop:
+            self._with_gpus.restore()
+            # Its threads still wait for the other nodes.
+            self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        return {}
+
+    def _release(self) -> PauseEndResult:
+        if not self._request.stop:
+            self._with_gpus.release()
+        return self._pause_over()
+
+    def finish(self, *, durable: bool) -> None:
+        super().finish(durable=durable)
+        # In a cluster only this node knows how fast its GPUs copy. Later predictions read it there.
+        if self._context.confer and self._context.op and not self._request.plan_only:
+            self._context.op.result = dict(self.report.to_json())
+
+    def explain(self, error: BaseException) -> BaseException:
+        # The job may have crashed by now, but not by its own fault.
+        by_driver = isinstance(error, GpuCopyLostError | GpuLockCrashedError | GpuStateRejectedError)
+        if not by_driver and isinstance(error, GpuLostError) and self._record and self._job_ended():
+            by_driver = not killed_on_purpose(self._record)  # a process without its GPU soon crashes
+        return error if by_driver else super().explain(error)

@@ -1,0 +1,210 @@
+"""Commit or abort a migration on this node. :meth:`PreparedState.commit` is the commit point.
+
+In the phase YIELD, each node prepares: its tree stays paused until the outcome, commit or abort, is known,
+and a file holds all that is needed to apply either outcome. That file outlives the worker. Whoever holds the
+tree's lock applies the outcome, and every step may be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.node.phases.migration import gpu_resume
+from cw_snapshot.coordinator.node.phases.migration.gpu_resume import GpuRecord
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
+from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
+from cw_snapshot.coordinator.state.directory import write_json
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE, DecisionLog
+from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.state.jobs.rollback_marks import mark_left
+from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, mark_arrived
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.network.routes import TreeRoutes
+from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+
+
+class MigrationCancelledError(CwError):
+    """The migration was cancelled: {why}."""
+
+    code = "move-called-off"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedRecord:
+    """All that is needed to commit or abort the migration of a paused tree, even after its worker has died.
+    It is kept in promise.json.
+    """
+
+    operation: str
+    job: str
+    tree: int
+    role: str
+    parked: dict[str, Any]
+    routes: dict[str, Any]
+    decider: dict[str, str]
+    worker: dict[str, Any]
+    """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
+    due: float
+    """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
+    gpu: GpuRecord | None = None
+    container: ContainerMigrationInfo = field(default_factory=ContainerMigrationInfo)
+
+
+class PreparedState:
+    """A paused tree that waits to learn whether its migration is committed or aborted.
+
+    After a commit, call :meth:`switch`, :meth:`go` and :meth:`complete`. :meth:`apply` does all steps of
+    either outcome.
+
+    :param routes: the tree's, if they were prepared before the pause.
+    """
+
+    def __init__(self, record: PreparedRecord, state_dir: Path, routes: TreeRoutes | None = None) -> None:
+        self.record = record
+        self.tree = PausedTree.from_json(record.parked)
+        self._role = MigrationRole(record.role)
+        self._routes = routes or TreeRoutes(record.job, record.tree, self.tree.top)
+        self._decisions = DecisionLog(state_dir)
+        self._state_dir, trees = state_dir, tree_store(state_dir, record.tree)
+        self._store = JobStore(state_dir) if record.container.get("alone") else trees
+        self._path = trees.folder(record.job) / PREPARED_FILE
+        self._standby = record.container.get("standby", "")
+        self.release_gpus: Callable[[], None] | None = None
+        """Set by a destination's worker, whose cw-gpu has started the driver already."""
+        self.lost: CwError | None = None
+        """Why the tree did not get its GPUs back, and was killed."""
+
+    def save(self) -> None:
+        """Write promise.json, with which the agent can commit or abort this tree's migration if the worker
+        dies. It is not synced, because the job is paused, and a crash of the node ends the tree anyway.
+        """
+        write_json(self._path, asdict(self.record), durable=False)
+
+    def check_intact(self) -> None:
+        """Check that every process of the tree is still there and paused.
+
+        :raises MigrationCancelledError: one was killed or resumed.
+        """
+        if not self.tree.intact():
+            raise MigrationCancelledError(why=f"a process of tree {self.record.tree} was killed or resumed")
+
+    def commit(self) -> None:
+        """Commit the migration, by writing and syncing its outcome to this node's disk. Only the one
+        destination that was chosen to record the outcome calls this, in the commit phase (WENT).
+
+        After this write the job continues on the destinations and never on the sources, even if the
+        coordinator or a worker dies.
+
+        :raises MigrationCancelledError: a process of the tree was killed or resumed, or the migration is
+            aborted already.
+        """
+        self.check_intact()
+        if self._decisions.write(self.record.operation, MigrationOutcome.WENT) is not MigrationOutcome.WENT:
+            raise MigrationCancelledError(why="a node stopped waiting before the commit, which aborted it")
+
+    def learn_outcome(self) -> MigrationOutcome | None:
+        """Try once to learn whether the migration is committed or aborted; None if there is no answer. Asking
+        aborts a migration that is not yet committed.
+        """
+        operation = self.record.operation
+        if self._decisions.key(operation):
+            return self._decisions.write(operation, MigrationOutcome.ENDED)
+        known = self._decisions.outcome(operation)
+        return known or DecidingNode(**self.record.decider).ask_outcome(operation, deadlines.OUTCOME_RETRY)
+
+    def try_to_resolve(self) -> bool:
+        """Finish or undo this tree's migration if we can learn whether it was committed, or clean up if the
+        job was stopped. Return whether nothing is left to do.
+        """
+        if outcome := self.learn_outcome():
+            self.apply(outcome)
+        elif not (self._store.knows(self.record.job) and self._store.find(self.record.job).runs):
+            self._discard()  # somebody has stopped the job
+            self._path.unlink(missing_ok=True)
+        return not self._path.exists()
+
+    def apply(self, outcome: MigrationOutcome) -> None:
+        if outcome is MigrationOutcome.WENT:
+            self.switch()
+            self.go()
+            self.complete()
+            return
+        with suppress(OSError):  # a full disk must not keep the job paused
+            self._decisions.write(self.record.operation, outcome)
+        if self._role is MigrationRole.DESTINATION:
+            self._discard()
+            self._store.forget(self.record.job)
+        else:
+            if self._role is MigrationRole.STAYING:
+                self._routes.cancel()
+            else:
+                self.tree.unlock()
+            self._resume(moved=False)
+        self._path.unlink(missing_ok=True)
+
+    def _resume(self, *, moved: bool) -> None:
+        gpu = self.record.gpu
+        if gpu and self._role is not MigrationRole.STAYING:
+            release, self.release_gpus = self.release_gpus, None
+            self.lost = gpu_resume.resume_gpus(self.tree, release) or self.lost
+        self.tree.resume()
+        if gpu:
+            gpu_resume.resume_ranks(self.tree, gpu if moved else None)
+
+    def _discard(self) -> None:
+        self.tree.discard()
+        if self._role is not MigrationRole.SOURCE:
+            self._routes.cancel()
+
+    def switch(self) -> None:
+        """Reroute the job's network connections to the migration's destinations. This comes after the commit,
+        while all trees are still paused.
+        """
+        # First: should the deciding node die, `--assume-dead` must find out that a node has acted.
+        self._decisions.write(self.record.operation, MigrationOutcome.WENT)
+        if self._role is not MigrationRole.SOURCE:
+            self._routes.switch(cast(RouteChanges, self.record.routes))
+        elif self._standby:
+            StandbyRegistry(self._state_dir).mark_moved(self._standby, self.record.container.get("to", ""))
+            with suppress(CwError, OSError):
+                mark_left(self._store.find(self.record.job).record)
+        if self._role is MigrationRole.DESTINATION:
+            self.tree.unlock()
+            if self._standby and self._store.knows(self.record.job):
+                mark_arrived(self._store.find(self.record.job).record)
+
+    def go(self) -> None:
+        if self._role is not MigrationRole.SOURCE:
+            self._resume(moved=True)
+
+    def complete(self) -> None:
+        if self._role is MigrationRole.SOURCE:
+            self.tree.discard(spare_init=bool(self._standby))
+        elif self._role is MigrationRole.DESTINATION:
+            self.tree.commit_files()
+        else:
+            self._routes.complete()
+        if job := self.record.container.get("job"):
+            self._keep_record(ClusterJob(**job))
+        self._path.unlink(missing_ok=True)
+        if self._role is MigrationRole.DESTINATION:
+            with suppress(CwError):
+                start_watcher(self._store, self._store.running(self.record.job), gpu=bool(self.record.gpu))
+
+    def _keep_record(self, job: ClusterJob) -> None:
+        """Keep the record of a job in containers on the node of its tree 0, whose standby needs it."""
+        if not self.record.container.get("alone"):
+            ClusterJobStore(self._state_dir).follow(job)
+        elif self._store.knows(job.id):
+            write_json(Path(self._store.find(job.id).record.status).with_name(MIGRATED_RECORD), asdict(job))

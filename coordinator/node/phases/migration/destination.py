@@ -1,0 +1,240 @@
+"""The destination's part of a migration, until it is prepared to commit."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.coordinator.dataplane.page_stream import PagePath, PageStreamReceiver
+from cw_snapshot.coordinator.host.slurm_allocation import step_daemon
+from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
+from cw_snapshot.coordinator.node.phases.migration.arrival_container import ArrivalContainer
+from cw_snapshot.coordinator.node.phases.migration.participant import MigrationParticipant, PhaseHandlers
+from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages.migration import MigrationCompleteResult
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.state.directory import make_private_dir, write_json
+from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE
+from cw_snapshot.coordinator.state.jobs.local import JobRecord, discard_incarnation, new_record
+from cw_snapshot.coordinator.state.jobs.standbys import builds_registry, container_log, mark_arriving
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.findings import refusals
+from cw_snapshot.snapshot.migration import container_requirements
+from cw_snapshot.snapshot.migration.requirements import check_target
+from cw_snapshot.snapshot.migration.target import MigrationTarget
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.network.routes import TreeRoutes
+from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.snapshot.preflight.prediction.calibration import cores
+
+
+class DestinationParticipant(MigrationParticipant):
+    """Rebuilds a migrating tree on this node. The tree keeps its number, its incarnation and the path of its
+    log.
+    """
+
+    _tree: MigrationTarget | None = None
+    _stream: PageStreamReceiver | None = None
+    _own: Path | None = None
+    """The incarnation's folder in this node's state directory, where the rebuilt tree's cw-init writes
+    status.json.
+    """
+    _saved: JobRecord | None = None
+    _into: ArrivalContainer | None = None
+    _log: Path
+
+    def _handlers(self) -> PhaseHandlers:
+        return {
+            Phase.PLAN: lambda: self._context.store.refuse_if_running(self._request.job),
+            Phase.AHEAD: self._pre_copy,
+            Phase.OPEN: self._open,
+            Phase.REBUILD: self._rebuild,
+            Phase.YIELD: self._hand_over,
+        }
+
+    def _hand_over(self) -> None:
+        self._footprint.unlink(missing_ok=True)  # the prepared record lists them
+        self._prepared.release_gpus = self._target.gpus.release
+        if self._into:
+            self._into.require_waiting()
+
+    @property
+    def _target(self) -> MigrationTarget:
+        assert self._tree is not None, "AHEAD comes first"
+        return self._tree
+
+    @property
+    def _footprint(self) -> Path:
+        return self._context.store.folder(self._request.job) / FOOTPRINT_FILE
+
+    def _pre_copy(self) -> JsonObject:
+        request, new = self._request, self._request.addresses
+        assert new is not None
+        addresses = AddressMap(new.own, new.peers, new.endpoints)
+        self._check(addresses)
+        if bad := refusals(self._findings):
+            raise MigrationRefusedError(bad)
+        if request.plan_only:
+            self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
+        else:
+            self._part = self._tree = self._new_target(addresses)
+            self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
+        port, ports = self._source["port"], self._source.get("ports", {})
+        paths = self._source.get("paths", {}).items()
+        more = [PagePath(host, ports[host], own, deadlines.DIAL / 4) for host, own in paths if host in ports]
+        for one in {port, *(path.port for path in more)}:
+            old_addresses.exempt_port(one)
+        fewest = min(cores(), self._source.get("cores", 1))
+        self._stream.connect(port, request.link_key, deadlines.DIAL, more, fewest)
+        if self._tree is not None:
+            self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
+            self._tree.pre_copy()
+        return {"notes": self._stream.notes}
+
+    def _check(self, addresses: AddressMap) -> None:
+        request, required = self._request, self._source["outline"]
+        ignored = self._settings.ignore_cpu_flags
+        if "container" not in required:
+            self._findings += check_target(required, addresses, find_criu(), ignored_flags=ignored)
+            return
+        if self._container.get("alone"):
+            self._use_own_store()
+        owner, key = self._source["record"].get("owner", ""), self._container.get("standby", "")
+        self._into = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
+        target = self._into.target
+        self._findings += container_requirements.check(required, target, trust=request.trust)
+        if not refusals(self._findings):  # a wrong image or volume explains the files that differ
+            with target.network():
+                self._findings += check_target(required, addresses, find_criu(), target.root, ignored)
+
+    def _new_target(self, addresses: AddressMap) -> MigrationTarget:
+        record = self._source["record"]
+        _, self._own = self._store.next_incarnation(self._request.job, record["incarnation"])
+        self._log = container_log(self._own) if self._into else Path(record["log"])
+        if self._into:
+            mark_arriving(self._own, self._container["incarnation"])
+        make_private_dir(self._log.parent)
+        size = DeadlineInputs(self._source["processes"], 0, len(self._source["outline"]["sockets"]))
+        return MigrationTarget(
+            criu=find_criu(),
+            name=self._context.name,
+            log=self._log,
+            status=self._own / "status.json",
+            limits=deadlines.restore_limits(size),
+            guard_log=self._context.guard_log,
+            log_level=self._settings.criu_log_level,
+            addresses=addresses,
+            until=None if self._into else step_daemon(),
+            container=self._into.target if self._into else None,
+            builds=builds_registry(self._settings.state_dir),
+            user=record["user"],
+            trust=self._request.trust,
+            number=self._request.tree,
+            pre_copies=not self._request.gpu,
+        )
+
+    def _open(self) -> None:
+        if self._into:
+            self._into.require_alive()  # the job is not paused yet
+        self._target.open()
+        if self._target.launched is not None:  # without a pre-copy, only REBUILD makes the tree
+            self._register()
+
+    def _rebuild(self) -> None:
+        assert self._rerouting is not None
+        try:
+            self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+        except (CwError, OSError) as error:
+            if self._into:
+                if cause := self._into.limits.failure_cause():
+                    raise cause from error
+                self._into.require_alive()
+            raise
+        self._target.reset(self._rerouting["routes"].get("outside", ()))
+        self._register()
+
+    def _register(self) -> None:
+        """Write this node's record of the arriving tree, with the pid of its cw-init, so that `stop` and
+        `restore` find the tree. Also start its lease guard if it has a lease. Does nothing if already done.
+        """
+        request, launched, old = self._request, self._target.launched, self._source["record"]
+        assert launched is not None and self._own is not None
+        if self._saved is not None and self._saved.init == launched.init:
+            return
+        record = new_record(
+            request.job,
+            old["incarnation"],
+            launched,
+            root=old["root"],
+            command=old["command"],
+            folder=old["folder"],
+            log=self._log,
+            status=self._own / "status.json",
+            user=old["user"],
+            labels=old["labels"],
+            restored_from=old["restored_from"],
+        )
+        self._saved = replace(record, started=old["started"], owner=old.get("owner", ""))
+        if self._into:
+            self._saved = self._into.record(self._saved, self._former_addresses())
+        self._store.save(self._saved)
+        self._routes = TreeRoutes(request.job, request.tree, launched.init)
+        self._routes.prepare()
+        if lease := self._source.get("lease"):
+            node = self._source.get("node", "an unnamed node")  # older commands don't say
+            LeaseGuardProcess(
+                lease, node, self._context.store, request.tree, launched.init, Path(old["log"])
+            ).confirm()
+
+    def _former_addresses(self) -> dict[str, str]:
+        """Return where the earlier addresses of a job of one container lead, for the restore of its next
+        snapshot. The record of a job of several containers has that itself.
+        """
+        if not (self._container.get("alone") and self._into and self._into.target.container.own_network):
+            return {}
+        assert self._request.addresses is not None
+        new, before = self._request.addresses.own, self._source["record"].get("former_addresses", {})
+        leads = {**{address: new.get(to, to) for address, to in before.items()}, **new}
+        return {address: to for address, to in leads.items() if address not in new.values()}
+
+    def _end(self) -> None:
+        if (
+            self._guard_dismissed
+            and self._decisions.outcome(self._request.operation) is MigrationOutcome.ENDED
+        ):
+            self._target.undo_container_files()
+        super()._end()
+
+    def _fail_waits(self, error: Exception) -> None:
+        for waiting in (self._tree, self._stream):
+            if waiting is not None:
+                waiting.fail(error)
+
+    def _summary(self) -> MigrationCompleteResult:
+        stats = self._target.stats
+        return {
+            "adopted_bytes": stats["adopted_bytes"],
+            "poured_bytes": stats["poured_bytes"],
+            "to_gpus_seconds": round(self._target.gpus.restore_seconds, 6),
+            "notes": list(map(str, self._target.notes)),
+        }
+
+    def undo(self, error: BaseException | None = None) -> None:
+        if self._tree is not None:
+            self._context.keep_log(self._tree.log, error)
+        super().undo(error)
+        if self._tree is not None:
+            self._footprint.unlink(missing_ok=True)
+        if self._saved is not None:
+            self._store.forget(self._request.job)
+        if self._into is not None:
+            self._into.end_if_unfit(error)
+            if self._own is not None:
+                self._log.unlink(missing_ok=True)
+        if self._own is not None:
+            discard_incarnation(self._own)

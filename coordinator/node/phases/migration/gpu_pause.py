@@ -1,0 +1,38 @@
+"""Predict the pause of a migration with GPUs on its source, from what predicts a take there."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
+from cw_snapshot.snapshot.preflight.prediction.predict import ASSUMED_GPU_SECONDS_PER_BYTE, Prediction
+
+_NCCL_SECONDS = 5.0
+"""The assumed time to reach a quiesce point, and to destroy and recreate the communicators, until a take of
+the job has measured it.
+"""
+
+
+def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: bool) -> GpuPauseFigures:
+    """Return the parts of the pause other than the time on the link, and which of them rest on assumptions.
+
+    :param take: the prediction for a take of the same tree.
+    :param gpu_bytes: the tree's memory on each of its GPUs.
+    :param nccl: the tree has ranks with NCCL communicators.
+    """
+    parts, rates, assumed = take.parts, take.rates, []
+    # A measured rate is per byte of all GPUs together. The assumed one is a single GPU's; all copy at once.
+    copied = sum(gpu_bytes)
+    if copied and rates.gpu_seconds_per_byte == ASSUMED_GPU_SECONDS_PER_BYTE:
+        copied = max(gpu_bytes)
+        assumed.append("gpus")
+    if nccl and not rates.nccl_seconds:
+        assumed.append("nccl")
+    dump = parts.base + parts.processes + parts.threads + parts.descriptors + parts.connections
+    dump += parts.mappings + parts.reserved + parts.shared + parts.carried  # no shadow is forked
+    seconds = {
+        "nccl": (rates.nccl_seconds or _NCCL_SECONDS) if nccl else 0.0,
+        "gpus": copied * rates.gpu_seconds_per_byte,
+        "criu": 2 * dump,  # the restore is taken to last as long
+    }
+    return {"seconds": {name: round(part, 3) for name, part in seconds.items()}, "assumed": assumed}

@@ -1,0 +1,332 @@
+"""What a migration's source, its destination and a tree that stays on its node have in common: all phases
+from YIELD, which prepares the commit, to the end.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import threading
+import time
+from abc import abstractmethod
+from contextlib import ExitStack
+from dataclasses import asdict
+from typing import Protocol, cast
+
+from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.communicators import TreeCommunicators
+from cw_snapshot.coordinator.node.phases.migration.commit import (
+    MigrationCancelledError,
+    PreparedRecord,
+    PreparedState,
+)
+from cw_snapshot.coordinator.node.phases.migration.gpu_resume import GpuRecord, living_tree
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    ContainerInput,
+    CutInput,
+    CutResult,
+    MigrationCompleteResult,
+    PauseResult,
+    PhaseFindings,
+    PreCopyInput,
+    RebuildInput,
+)
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
+from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.network.routes import TreeRoutes
+from cw_snapshot.snapshot.network.translation import old_addresses
+
+PhaseHandlers = dict[Phase, PhaseHandler]
+
+
+class MigrationTooSlowError(CwError):
+    """The job's pause reached --max-pause ({seconds:g} s).
+
+    Fix: `cw-snapshot migrate {job} --plan` predicts the pause. Raise --max-pause, or use a faster link with
+    --interface.
+    """
+
+    code = "move-too-slow"
+    exit_code = ExitCode.ABORTED
+
+
+class MigratingTree(Protocol):
+    """The interface through which a migration's participant controls its tree: a `MigrationSource` on the
+    source, a `MigrationTarget` on the destination, or a `PausedPeer` for a tree that stays.
+    """
+
+    def paused_tree(self) -> PausedTree: ...
+    def dismiss_guard(self) -> None: ...
+    def end(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+class MigrationParticipant(Participant):
+    """The base class of a migration's source, its destination and a tree that stays. If this worker dies
+    before it has prepared the commit (phase YIELD), the tree's guard undoes its work; after that, the agent
+    finishes or undoes the migration.
+    """
+
+    _part: MigratingTree | None = None
+    _routes: TreeRoutes | None = None
+    _source: PreCopyInput
+    """The source's description of the migrating tree: its record, size and sockets, and the port from which
+    to fetch its pages. Set only on a destination, when the pre-copy begins.
+    """
+    _rerouting: RebuildInput | None = None
+    """How this tree's connections must be rerouted to reach the migrated trees at their new addresses. The
+    coordinator sends it with the phase REBUILD, except to a source.
+    """
+
+    def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
+        self._request = request
+        self._context = context
+        self._settings = context.settings
+        self._store = context.store
+        self._container: ContainerMigrationInfo = {}
+        self._locks = ExitStack()
+        self._decisions = DecisionLog(context.settings.state_dir)
+
+        self._findings: list[Finding] = []
+        self._state: PreparedState | None = None
+        self._guard_dismissed = False
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+        too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=request.job)
+        self._alarm = threading.Timer(self.pause_limit, self._fail_waits, [too_slow])
+        self._alarm.daemon = True
+        self._paused_at = 0.0
+        self._most_gpu_bytes = 0
+        self._nccl = TreeCommunicators(
+            request.job, self._tree_here, request.nccl or context.settings.nccl_timeout, context.confer
+        )
+        """Used only with `migrate --gpu`."""
+
+    def _tree_here(self) -> Tree | None:
+        """Return the tree if this node has the copy that runs, or is going to run again."""
+        role = self._request.role
+        if self._state is None:
+            before = role is not MigrationRole.DESTINATION
+            return trees.find(self._store.running(self._request.job).root_pid) if before else None
+        moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
+        loser = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
+        return None if role is loser else living_tree(self._state.tree)
+
+    @abstractmethod
+    def _handlers(self) -> PhaseHandlers:
+        """Return a table from phase to the function that this kind of participant (source, destination or
+        staying tree) runs in it. In each phase, the work common to all kinds runs first.
+        """
+
+    def _fail_waits(self, error: Exception) -> None:
+        """Make a phase that waits for another node raise `error`. Any thread may call this."""
+
+    def _summary(self) -> MigrationCompleteResult:
+        """Return the measurements and notes that this participant reports in the migration's last phase,
+        COMPLETE.
+        """
+        return {}
+
+    def _use_own_store(self) -> None:
+        """Keep the record among this node's own jobs, as a job of one container does, and lock it there too.
+        The prepared record stays among the trees, where the agent looks for it.
+        """
+        job = self._request.job
+        self._context.store.index.add_missing([job])
+        self._store = JobStore(self._settings.state_dir)
+        self._container["alone"] = True
+        if not self._request.plan_only:  # until this process ends
+            self._locks.enter_context(job_lock(self._store.lock_path(job), job))
+
+    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | ContainerInput) -> None:
+        self._container |= cast(ContainerMigrationInfo, data.get("container", {}))
+        if "routes" in data:
+            self._rerouting = data
+        elif "most_gpu_bytes" in data:
+            self._most_gpu_bytes = data["most_gpu_bytes"]
+        elif "outline" in data:
+            self._source = data
+
+    def interrupt(self, why: str) -> None:
+        self._fail_waits(MigrationCancelledError(why=why))
+
+    def run_phase(self, phase: Phase) -> JsonObject:
+        common: PhaseHandlers = {
+            Phase.PLAN: self._open_decision_log,
+            Phase.YIELD: self._prepare,
+            Phase.WENT: self._commit,
+            Phase.SWITCH: lambda: self._prepared.switch(),
+            **migration_messages.GO.run_by(self._go),
+            **migration_messages.COMPLETE.run_by(self._complete),
+        }
+        if self._request.gpu:
+            common |= {
+                **migration_messages.CUT.run_by(self._cut),
+                Phase.DOWN: lambda: self._nccl.down(verify=self._request.role is MigrationRole.SOURCE),
+                Phase.LOCK: self._nccl.check_down,
+                **migration_messages.UP.run_by(self._up),
+            }
+        else:
+            common |= {Phase.OPEN: self._reach_decider, Phase.STOP: self._begin_pause}
+        result: dict[str, object] = {}
+        for handlers in (common, self._handlers()):
+            if phase in handlers:
+                result.update(handlers[phase]() or {})
+        found, self._findings = self._findings, []
+        return {**result, **PhaseFindings(findings=[finding.to_json() for finding in found])}
+
+    def _open_decision_log(self) -> None:
+        request = self._request
+        if not request.plan_only:
+            recover_dead_operations()
+            self._decisions.open(request.operation, request.decider.key if request.decides else None)
+
+    def _reach_decider(self) -> None:
+        request, decider = self._request, self._request.decider
+        old_addresses.exempt_port(int(decider.address.rpartition(":")[2]), "udp")
+        if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in range(5)):
+            what = "if the `migrate` command dies, the job may stay paused until `cw-snapshot settle`"
+            fix = "let nodes reach the agents' port by UDP too"
+            evidence = f"no answer from UDP {decider.address}"
+            self._findings.append(Finding("verdict-unreachable", Severity.WARNING, what, evidence, fix))
+
+    def _begin_pause(self) -> None:
+        gc.disable()  # this process ends soon
+        self.stopped_since = self._paused_at = time.monotonic()
+        self._alarm.start()
+
+    def _cut(self) -> CutResult:
+        self._reach_decider()
+        self._findings += self._nccl.choose_nics()
+        self._begin_pause()
+        self._nccl.quiesce(self._most_gpu_bytes)
+        return {"ranks": len(self._nccl.ranks.pids)}
+
+    def _stop_renewing(self) -> None:
+        """Call this before the threads of ranks are held or stopped."""
+        self._nccl.stop_renewing()
+        self._nccl.check_down()
+
+    def _gpu_record(self) -> GpuRecord | None:
+        request, size = self._request, self._most_gpu_bytes
+        if request.nccl is None:
+            return None
+        arrives = request.addresses if request.role is MigrationRole.DESTINATION else None
+        limit = gpu_copy_limit(size) + deadlines.nccl_resumed(deadlines.nccl_up(request.nccl, size))
+        return {
+            "own": dict(arrives.own) if arrives else {},
+            "peers": dict(self._rerouting["routes"]["moves"]) if self._rerouting else {},
+            "seconds": limit.total_seconds(),
+        }
+
+    def _up(self) -> PauseResult:
+        self._await_ranks()
+        return {"pause_seconds": round(time.monotonic() - self._paused_at, 6)}
+
+    def _await_ranks(self) -> None:
+        """Wait until the ranks that run here have their communicators again.
+
+        :raises GpuLostError, NcclLostError: they did not come back, and were killed.
+        """
+        if self._state is not None and self._request.gpu:
+            if self._state.lost:
+                raise self._state.lost
+            self._nccl.follow_tree()
+        self._findings += self._nccl.conclude(aborted=self.aborted)
+
+    @property
+    def _prepared(self) -> PreparedState:
+        assert self._state is not None, "YIELD comes first"
+        return self._state
+
+    def _prepare(self) -> None:
+        request, part, pid = self._request, self._part, os.getpid()
+        assert part is not None and self.stopped_since is not None
+        us = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
+        record = PreparedRecord(
+            request.operation,
+            request.job,
+            request.tree,
+            request.role,
+            part.paused_tree().to_json(),
+            {**self._rerouting["routes"]} if self._rerouting else {},
+            asdict(request.decider),
+            us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
+            self.stopped_since + self.pause_limit,
+            self._gpu_record(),
+            self._container,
+        )
+        self._state = PreparedState(record, self._settings.state_dir, self._routes)
+        # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
+        # between, both act; but then we never voted yes, so both undo.
+        self._state.save()
+        part.dismiss_guard()
+        self._guard_dismissed = True
+        self._state.check_intact()
+
+    def _commit(self) -> None:
+        if self._request.decides:
+            self._prepared.commit()
+
+    def _go(self) -> PauseResult:
+        assert self.stopped_since is not None
+        self._prepared.go()
+        paused, self.stopped_since = time.monotonic() - self.stopped_since, None
+        return {"pause_seconds": round(paused, 6)}
+
+    def _complete(self) -> MigrationCompleteResult:
+        result = self._summary()
+        self._prepared.complete()
+        self._end()
+        return result
+
+    def _end(self) -> None:
+        self.stopped_since = None
+        self._alarm.cancel()
+        self.interrupt("it is over")
+        if self._part is not None:
+            self._part.end()
+
+    def finish(self, *, durable: bool) -> None:
+        """Do nothing: the migration's last phase, COMPLETE, has already cleaned up."""
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self.stopped_since = None
+        self.interrupt("this node gave up")
+        self._nccl.stop_renewing()
+        self._nccl.note_cause(error)
+        try:
+            if self._routes is not None and not self._guard_dismissed:
+                self._routes.cancel()
+        finally:
+            try:
+                if self._part is not None and not self._guard_dismissed:
+                    self._part.abort()
+            finally:
+                if self._state is not None:
+                    self._state.apply(MigrationOutcome.ENDED)
+                    self._end()
+
+    def finish_undo(self) -> None:
+        self._await_ranks()
+
+    def settle(self) -> None:
+        while not self._prepared.try_to_resolve():
+            time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
+        self._end()
+        self._await_ranks()

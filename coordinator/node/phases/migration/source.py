@@ -1,0 +1,161 @@
+"""The source's part of a migration, until it is prepared to commit."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import timedelta
+from typing import cast
+
+from cw_snapshot.coordinator.dataplane.page_stream import PageStreamSender
+from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.node.lease_guard_start import lease_of
+from cw_snapshot.coordinator.node.phases.migration.gpu_pause import predict_gpu_pause
+from cw_snapshot.coordinator.node.phases.migration.participant import MigrationParticipant, PhaseHandlers
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
+from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    MigrationCompleteResult,
+    OutlineJson,
+    SourceDumpResult,
+    SourcePlanResult,
+    TreeFigures,
+)
+from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
+from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
+from cw_snapshot.coordinator.state.jobs.local import JobStore, read_records
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.migration.source import MigrationSource
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.preflight.prediction.calibration import cores
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+
+_SAMPLE_TIME = timedelta(seconds=2)
+"""How long `migrate --plan` watches the job's memory to estimate how fast the job changes it."""
+
+
+class SourceParticipant(MigrationParticipant):
+    """Sends a tree of this node to its destination.
+
+    :raises CwError: the job does not run here.
+    """
+
+    def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        own = read_records([request.job], JobStore(context.settings.state_dir).find)
+        if any(view.runs and view.record.standby for view in own) and ordinary_uid() is None:
+            self._use_own_store()
+        self._record = self._store.running(request.job)
+        if self._record.standby:
+            if not request.containers:  # after any other refusal, an older `--or-restart` would stop the job
+                raise ContainerMigrationError(job=request.job)
+            self._container["standby"] = self._record.standby
+        tree = trees.find(self._record.root_pid)
+        self._job = tree_size.read(tree)
+        size = DeadlineInputs(self._job.processes, self._job.private_bytes, self._job.connections)
+        self._tree = MigrationSource(
+            tree,
+            criu=find_criu(),
+            name=context.name,
+            limits=deadlines.take_limits(size, context.settings.pause_limit, stop=False),
+            guard_log=context.guard_log,
+            log_level=context.settings.criu_log_level,
+            library_bytes=context.settings.library_copies,
+            gpu=request.gpu,
+        )
+        self._stream = PageStreamSender(request.link_host, request.link_key, request.more_link_hosts)
+
+    def _handlers(self) -> PhaseHandlers:
+        return {
+            **migration_messages.PLAN.run_by(self._plan),
+            **migration_messages.PRE_COPY.run_by(self._pre_copy),
+            Phase.LOCK: lambda: self._gpus.lock(),
+            Phase.HOLD: self._hold,
+            Phase.OPEN: self._tree.open,
+            Phase.STOP: self._tree.stop,
+            **migration_messages.SKELETON.run_by(self._dump),
+            Phase.REBUILD: self._tree.drain,
+        }
+
+    @property
+    def _gpus(self) -> GpuTreeTake:
+        assert self._tree.gpus is not None, "only with `migrate --gpu`"
+        return self._tree.gpus
+
+    def _hold(self) -> None:
+        self._stop_renewing()
+        self._gpus.hold()
+
+    def _plan(self) -> SourcePlanResult:
+        found, gpus = self._tree.preflight(self._job), self._tree.gpus
+        self._findings += self._nccl.filter_findings(found) if gpus else found
+        return {
+            "gpu_processes": gpus.count_gpus(self._job).gpu_processes if gpus else 0,
+            "gpu_bytes": gpus.gpu_bytes if gpus else 0,
+            "outline": cast(OutlineJson, self._tree.requirements(plan_only=self._request.plan_only)),
+            "record": cast(JobRecordJson, asdict(self._record)),
+            "lease": lease_of(self._store, self._record),
+            "port": self._stream.port,
+            "ports": self._stream.ports,
+            "cores": cores(),
+            "processes": self._job.processes,
+        }
+
+    def _pre_copy(self) -> TreeFigures:
+        self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
+        rate = self._stream.probe()
+        private = self._job.private_bytes
+        if (gpus := self._tree.gpus) or self._record.standby:
+            changing = private = self._tree.whole_bytes(self._job)
+            if not self._request.plan_only:
+                self._part = self._tree
+                self._tree.pre_copy(self._stream)
+                if gpus:
+                    gpus.prepare()
+        elif self._request.plan_only:
+            changing = self._tree.sample_changes(_SAMPLE_TIME)
+        else:
+            self._part = self._tree
+            self._tree.pre_copy(self._stream, self._context.progress)
+            changing = self._tree.changed_bytes()
+        whole = self._job.shared_bytes + self._job.carried_bytes  # no shadow tells what of these has changed
+        return {
+            "bytes": private + whole,
+            "changing_bytes": changing + whole,
+            "link_bytes_per_second": round(rate),
+            **(self._predict_gpus() if gpus else {}),
+        }
+
+    def _predict_gpus(self) -> TreeFigures:
+        gpus = self._gpus
+        take = TakePredictor(self._request.job, self._settings).predict(gpus.count_gpus(self._job))
+        nccl = bool(NcclRanks(member.pid for member in gpus.tree.living).pids)
+        pause = predict_gpu_pause(take, gpus.bytes_by_gpu.values(), nccl=nccl)
+        return {"gpu_bytes": gpus.gpu_bytes, "gpu_pause": pause}
+
+    def _dump(self) -> SourceDumpResult:
+        return {"sockets": self._tree.skeleton(), **self._tree.connections.facts}
+
+    def _fail_waits(self, error: Exception) -> None:
+        self._stream.fail(error)
+
+    def _summary(self) -> MigrationCompleteResult:
+        self._findings += self._tree.notes
+        stats = self._tree.stats
+        return {
+            "ahead_bytes": stats["ahead_bytes"],
+            "changed_bytes": stats["changed_bytes"],
+            "ahead_pause_seconds": stats["ahead_pause_seconds"],
+            "wire_bytes": self._stream.wire_bytes,
+            "notes": self._stream.notes,
+        }
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self._context.keep_log(self._tree.log, error)
+        super().undo(error)

@@ -1,0 +1,249 @@
+"""The agent's duties in migrations: tell other nodes whether one was committed or aborted, and finish those
+whose worker has died.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, read_record
+from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE, DecisionLog
+from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, read_records, tree_stores
+from cw_snapshot.coordinator.state.liveness import process_alive
+from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.snapshot.network import routes
+
+_ROUND_SECONDS = 2.0
+_MOST_DATAGRAMS = 4096
+"""How many waiting datagrams are answered together."""
+_RECEIVE_BUFFER = 4 << 20
+"""Bytes of the UDP socket's buffer, in which the requests of thousands of lease guards wait while the witness
+writes its file. The default holds about 200.
+"""
+_SO_RCVBUFFORCE = 33
+_log = logging.getLogger(__name__)
+
+
+class MigrationWatchdog:
+    """Runs two threads for as long as the agent lives: one tells other nodes by UDP whether a migration was
+    committed, the other finishes migrations whose worker has died.
+
+    :param renew: answers lease guards' requests for renewal, which use the same UDP port.
+    """
+
+    def __init__(
+        self,
+        state_dir: Path,
+        renew: Callable[[Sequence[bytes]], Sequence[bytes | None]] = lambda asked: [None] * len(asked),
+    ) -> None:
+        self._renew = renew
+        self._state_dir = state_dir
+        self._decisions = DecisionLog(state_dir)
+        self._wake = threading.Event()
+        self._said: set[str] = set()
+        self._applying: set[Path] = set()
+
+    def start(self, address: str) -> None:
+        """Start the thread that answers UDP questions, and the one that finishes migrations whose worker has
+        died.
+
+        :param address: HOST:PORT of the agent.
+        """
+        threading.Thread(target=self._watch, name="migrations", daemon=True).start()
+        try:
+            link, resolved = migration_outcome.datagram_socket(address)
+            link.bind(resolved)
+            with suppress(OSError):  # only root may exceed net.core.rmem_max
+                link.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
+        except OSError as error:
+            self._warn_once(
+                f"warning: can't answer questions about migrations and leases on UDP {address}: {error}"
+            )
+        else:
+            threading.Thread(target=self._answer, args=(link,), name="datagrams", daemon=True).start()
+
+    def wake(self) -> None:
+        """Have the watchdog's thread look at once for migrations whose worker has died, instead of at its
+        next interval.
+        """
+        self._wake.set()
+
+    def settle(self, operation: str, proposed: MigrationOutcome | None) -> MigrationOutcome | None:
+        """Record a migration as committed or aborted, as `proposed` says, unless its outcome is already
+        recorded. Return the recorded outcome, if any.
+        """
+        if proposed is None:
+            return self._decisions.outcome(operation)
+        outcome = self._decisions.write(operation, proposed)
+        self.wake()
+        return outcome
+
+    def is_prepared(self, operation: str) -> bool:
+        """Return whether a tree of this node is still paused for that migration, waiting to be committed or
+        aborted.
+        """
+        return any(
+            (read_json(path) or {}).get("operation") == operation for path in self._files(PREPARED_FILE)
+        )
+
+    def _files(self, *names: str) -> list[Path]:
+        """Return the existing files with these names in all jobs' folders of the state directory. The names
+        are those of an unfinished migration's files; every job that has one is in the directory's index of
+        jobs, so only those are searched.
+        """
+        stores = tree_stores(self._state_dir).values()
+        folders = [store.folder(job) for store in stores for job in store.index.jobs()]
+        return [path for name in names for folder in folders if (path := folder / name).exists()]
+
+    def _answer(self, link: socket.socket) -> None:
+        while True:
+            with self._warning_of_errors():
+                self.answer_waiting(link)
+
+    def answer_waiting(self, link: socket.socket) -> None:
+        """Wait for a datagram, and answer it together with all others that have arrived."""
+        renewals: list[tuple[bytes, Any]] = []
+        with suppress(BlockingIOError):
+            for count in range(_MOST_DATAGRAMS):
+                question, asker = link.recvfrom(lease_renewals.MAX_BYTES, socket.MSG_DONTWAIT if count else 0)
+                if question.startswith(lease_renewals.ASK):
+                    renewals.append((question, asker))
+                    continue
+                with self._warning_of_errors():
+                    if question == port_probe.PING:
+                        link.sendto(port_probe.PONG, asker)
+                    elif reply := migration_outcome.answer_datagram(
+                        question[: migration_outcome.MAX_BYTES],
+                        self._decisions.key,
+                        lambda op: self._decisions.write(op, MigrationOutcome.ENDED),
+                    ):
+                        link.sendto(reply, asker)
+        grants = self._renew([question for question, _ in renewals])
+        for grant, (_, asker) in zip(grants, renewals, strict=True):
+            if grant:
+                with self._warning_of_errors():
+                    link.sendto(grant, asker)
+
+    @contextmanager
+    def _warning_of_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
+
+    def _watch(self) -> None:
+        while True:
+            self._wake.clear()
+            try:
+                found = self._files(PREPARED_FILE, FOOTPRINT_FILE)
+            except Exception as error:
+                found = []
+                self._warn_once(f"warning: the jobs of this node can't be listed: {error}")
+            for path in found:
+                try:
+                    (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
+                except Exception as error:
+                    self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
+            try:
+                routes.maintain(self._containers())
+            except Exception as error:
+                self._warn_once(f"warning: the routes of migrated jobs can't be checked: {error}")
+            self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if found else _ROUND_SECONDS)
+
+    def _containers(self) -> Iterator[int]:
+        """Yield the pid of a process in each container in which a tree of this node runs."""
+        for store in (JobStore(self._state_dir), *tree_stores(self._state_dir).values()):
+            views = read_records(store.index.jobs(), store.find)
+            yield from (v.record.init for v in views if v.record.standby and v.state is JobState.RUNNING)
+
+    def _resolve(self, path: Path) -> None:
+        try:
+            document = json.loads(path.read_text())
+        except FileNotFoundError:
+            return
+        except ValueError:  # only a crash of the node leaves it half written
+            document = None
+        if document is None or document["worker"]["boot"] != boot_id():
+            path.unlink()
+            return
+        if process_alive(**document["worker"]):
+            known = self._decisions.outcome(document["operation"])
+            patience = deadlines.DISCARD if known and document["role"] == "source" else deadlines.NETWORK
+            for_gpus = document["gpu"]["seconds"] if known and document.get("gpu") else 0
+            if time.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
+                os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
+        elif not document.get("gpu"):
+            self._apply(path, document["job"])
+        elif path not in self._applying:  # GPUs may need minutes, for which no other tree must wait
+            self._applying.add(path)
+            threading.Thread(target=self._apply_apart, args=(path, document["job"]), daemon=True).start()
+
+    def _apply_apart(self, path: Path, job: str) -> None:
+        try:
+            self._apply(path, job)
+        except Exception as error:
+            self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
+        finally:
+            self._applying.remove(path)
+
+    def _apply(self, path: Path, job: str) -> None:
+        from cw_snapshot.coordinator.node.phases.migration.commit import (  # most agents never need it
+            PreparedRecord,
+            PreparedState,
+        )
+        from cw_snapshot.coordinator.node.phases.migration.gpu_resume import kill_if_lost
+
+        resolved = False
+        with suppress(BusyError), job_lock(path.with_name("lock"), job):
+            if not (record := read_record(path, PreparedRecord)):
+                return
+            state = PreparedState(record, self._state_dir)
+            resolved = state.try_to_resolve()
+            if state.lost:
+                self._warn_once(f"job {job} was killed here, after {record.operation}: {state.lost}")
+            if not resolved:
+                node = record.decider["node"]
+                self._warn_once(
+                    f"job {record.job} stays paused here until {node} says whether {record.operation} was "
+                    f"committed. If that node is dead: cw-snapshot settle {record.job} --assume-dead {node}"
+                )
+        if resolved and record and record.gpu:
+            why = "; ".join(kill_if_lost(state.tree, timedelta(seconds=record.gpu["seconds"])))
+            if why:
+                self._warn_once(f"job {job} was killed here, after {record.operation}: {why}")
+
+    def _warn_once(self, text: str) -> None:
+        """Log a warning, unless the same text was logged before."""
+        if text not in self._said:
+            self._said.add(text)
+            _log.warning("%s", text)
+
+
+def _remove_leftover_files(footprint: Path) -> None:
+    """Undo the changes that a migration's destination made to the job's files on this node, if its worker
+    died before it was ready to commit. The file `footprint` lists the changes.
+    """
+    job = footprint.parent.name
+    with suppress(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):
+        from cw_snapshot.snapshot.migration.paused_tree import PausedTree  # most agents never need it
+
+        with suppress(ValueError):  # half written when the node crashed
+            left = PausedTree.from_json(json.loads(footprint.read_text()))
+            record = read_json(footprint.with_name("job.json"))
+            superseded = record and record["init"] != left.init  # a later tree may use these files
+            if not superseded and not left.undo_file_changes():
+                return
+        footprint.unlink()

@@ -1,0 +1,108 @@
+"""One node's part of the take of a job that may use NCCL (docs/internals/nccl.md)."""
+
+from __future__ import annotations
+
+import time
+
+from cw_snapshot.coordinator.node.phases.communicators import NcclLostError, TreeCommunicators
+from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
+from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
+
+
+class NcclTakeParticipant(GpuTakeParticipant):
+    """Takes one tree whose ranks use NCCL: it has them destroy their communicators before the driver locks
+    the GPUs, and recreate them afterwards, also after a failure.
+    """
+
+    _locking = 0.0
+    """The time (CLOCK_MONOTONIC) at which the GPUs were about to be locked."""
+
+    def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        assert request.nccl is not None
+        self._nccl = TreeCommunicators(request.job, self._living_tree, request.nccl, context.confer)
+
+    def _handlers(self) -> dict[Phase, PhaseHandler]:
+        return {
+            **super()._handlers(),
+            Phase.CUT: self._quiesce,
+            Phase.DOWN: lambda: self._nccl.down(force=self._request.force),
+            **take_messages.UP.run_by(self._up),
+        }
+
+    def _living_tree(self) -> Tree:
+        if self._job_ended():  # its pid may be another's by now
+            raise ProcessGoneError(pid=self._root)
+        return trees.find(self._root)
+
+    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
+        return self._nccl.filter_findings(findings)
+
+    def _quiesce(self) -> None:
+        self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
+        self._nccl.quiesce(self._tree_take.gpu_bytes)
+        self.stopped_since, self.pause_limit = self._nccl.marks["cut"], deadlines.GPU.total_seconds()
+
+    def _lock(self) -> None:
+        self._nccl.check_down()
+        self._locking = time.monotonic()
+        super()._lock()
+
+    def _hold(self) -> None:
+        self._nccl.stop_renewing()
+        self._nccl.check_down()
+        super()._hold()
+
+    def _skeleton(self) -> DumpedConnections:
+        # A snapshot that lacks a rank could never be restored, yet it would be the latest.
+        self._nccl.check_complete(self._tree_take.tree)
+        return super()._skeleton()
+
+    def _up(self) -> PauseEndResult:
+        if not self._nccl.ranks.pids:
+            return {}
+        if not self._request.stop:
+            self._tree_take.notes += self._nccl.resume(aborted=self.aborted)
+        marks, report = self._nccl.marks, self.report
+        times = {name: at and at + self._locking - marks["frozen"] for name, at in report.times.items()}
+        times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
+        if not self._request.stop:
+            self._pause_end = time.monotonic()
+            times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
+            report.pause_seconds = round(times["went"], 6)
+        report.times = {name: round(at, 6) for name, at in times.items()}
+        return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
+
+    def _conclude(self) -> None:
+        if notes := self._nccl.conclude(aborted=self.aborted):
+            self._tree_take.notes += notes
+
+    def finish(self, *, durable: bool) -> None:
+        self._nccl.stop_renewing()
+        super().finish(durable=durable)
+        if not self.report.stopped_job:
+            self._conclude()
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self._nccl.stop_renewing()
+        super().undo(error)  # if the GPUs don't come back, the lease waits for them
+        self._nccl.note_cause(error)
+        if self._context.confer is None:
+            self._conclude()
+
+    def finish_undo(self) -> None:
+        self._conclude()
+
+    def explain(self, error: BaseException) -> BaseException:
+        return error if isinstance(error, NcclLostError) else super().explain(error)

@@ -1,0 +1,415 @@
+"""The restore of one tree, phase by phase."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.dataplane.manifests import open_tree
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
+from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
+from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.restore import (
+    FetchInput,
+    RestoreCompleteResult,
+    RestoreGoResult,
+    RestorePagesResult,
+    RestorePlanResult,
+)
+from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
+from cw_snapshot.coordinator.state.directory import make_private_dir
+from cw_snapshot.coordinator.state.jobs.local import (
+    JobNotFoundError,
+    JobRecord,
+    JobState,
+    discard_incarnation,
+    new_record,
+)
+from cw_snapshot.coordinator.state.jobs.standbys import builds_registry, container_log, process_key
+from cw_snapshot.coordinator.state.jobs.termination import wait_for_remaining_processes
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.rules import FileAction
+from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, describe_statuses
+from cw_snapshot.snapshot.images.metadata.privileges import uids_of
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
+from cw_snapshot.snapshot.network import netns
+from cw_snapshot.snapshot.network.addresses import AddressMap
+from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.network.translation import old_addresses, remembered
+from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.restore.user_restore import restore_class_for
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.read.prefetch import Prefetcher
+from cw_snapshot.storage.read.reader import TreeReader
+
+_MEMORY_PARTS = 4
+"""The divisor of the available memory that gives a restore's budget for prefetched pages: 4 means a
+quarter.
+"""
+_MOST_PREFETCHED = 4 << 30
+"""The most bytes of prefetched pages, and again for page workers, unless `limit_memory` is set."""
+
+
+class RestoredTreeEndedError(CwError):
+    """The restored tree ended as soon as it ran.
+
+    Fix: see its log.
+    """
+
+    code = "restored-tree-ended"
+    exit_code = ExitCode.ABORTED
+
+
+class NcclNotRestoredError(CwError):
+    """The restored ranks could not recreate their NCCL communicators, and were removed.
+
+    Fix: see the job's log, and check the network between these nodes. The snapshot is unchanged.
+    """
+
+    code = "nccl-not-restored"
+    exit_code = ExitCode.ABORTED
+
+
+class RestoreParticipant(Participant):
+    """Restores one tree. Until the last phase, COMPLETE, the tree dies with this process."""
+
+    def __init__(self, request: NodeRestoreRequest, context: OperationContext) -> None:
+        self._request = request
+        self._context = context
+        self._store = context.store
+        self._settings = context.settings
+        self._record = request.record
+        self._node: TreeRestore | None = None
+        self._reader: TreeReader | None = None
+        self._parallel: ParallelRestore | None = None
+        self._prefetcher: Prefetcher | None = None
+        self._own: Path | None = None
+        self._saved: JobRecord | None = None
+        self._log = Path()
+        self._table = old_addresses.table_name(request.job)
+        self._translated = False
+        self._lease: FetchInput | None = None
+        self._start_findings: list[dict[str, Any]] = []
+        self._guarding: LeaseGuardProcess | None = None
+        self._before: JobRecord | None = None
+        """This node's record of the job's previous incarnation, which the restore has overwritten. It is
+        written back if the restore is undone.
+        """
+        self._room = ContainerLimits(request.into.pid) if request.into else None
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+
+    def receive_input(self, data: FetchInput) -> None:
+        if "lease" in data:
+            self._lease = data
+
+    def run_phase(self, phase: Phase) -> JsonObject:
+        if phase not in (Phase.GO, Phase.COMPLETE) and not self._request.plan_only:
+            self._context.stage(phase.value)
+        handlers: dict[Phase, PhaseHandler] = {
+            **restore_messages.PLAN.run_by(self._plan),
+            Phase.FETCH: self._fetch,
+            Phase.SKELETON: self._skeleton,
+            **restore_messages.PAGES.run_by(self._pages),
+            **restore_messages.GO.run_by(self._go),
+            **restore_messages.COMPLETE.run_by(self._complete),
+        }
+        try:
+            return handlers[phase]() or {}
+        except (CwError, OSError) as error:
+            if self._room and (cause := self._room.failure_cause()):
+                raise cause from error
+            raise
+
+    @property
+    def _restoring(self) -> tuple[TreeRestore, TreeReader]:
+        assert self._node is not None and self._reader is not None, "PLAN comes first"
+        return self._node, self._reader
+
+    def _plan(self) -> RestorePlanResult:
+        request, new = self._request, self._request.addresses
+        repository = self._context.repository()
+        reader = open_tree(repository, request.manifest)
+        if request.plan_only:
+            log = Path(self._record.get("log", os.devnull))
+            status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
+        else:
+            recover_dead_operations()
+            wait_for_remaining_processes(self._store, request.job)
+            _, own = self._store.next_incarnation(request.job, request.incarnation)
+            log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
+            log = container_log(own) if request.into else log
+            self._own = own
+        self._log = log
+        connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
+        files = sum(stream.size or 0 for stream in reader.streams.values())
+        pages = sum(int(s.extents["pages"].sum()) for s in reader.streams.values() if s.size is None)
+        size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, files)
+        around = caller_context.current
+        groups = (around.gid, *around.groups) if around else ()
+        node = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
+            reader.metadata,
+            criu=find_criu(),
+            name=self._context.name,
+            limits=deadlines.restore_limits(size),
+            log=log,
+            status=status,
+            log_level=self._settings.criu_log_level,
+            guard_log=self._context.guard_log,
+            until=None if request.into else step_daemon(),
+            into=request.into,
+            builds=builds_registry(self._settings.state_dir),
+            user=self._record.get("user"),
+            trust=request.trust or start_checks.is_trusted_with_root(request, self._settings),
+            number=request.tree,
+            caller=around.pid if around else 0,
+            inherited=around.inherited if around else DEFAULT_SETTINGS if caller_context.identity else None,
+            addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
+        )
+        self._node, self._reader = node, reader
+        room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
+        memory = min(room, self._settings.limit_memory or _MOST_PREFETCHED)
+        self._parallel = ParallelRestore(
+            repository, reader, request.manifest, self._settings, memory, self._context.open_caches
+        )
+        if not request.plan_only and self._settings.threads > 1:
+            self._start_prefetch(reader, self._parallel, memory)
+        findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)
+        volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
+        findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
+        self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)
+        if self._room:
+            self._room.check(reader.streams, reader.metadata)
+        reader.check()  # before a file of the job is changed
+        return {
+            "owner": node.owner,
+            "uids": uids_of(reader.metadata),
+            "findings": [finding.to_json() for finding in findings],
+            "start_findings": self._start_findings,
+            "files": [d.to_json() for d in decisions if d.act is not FileAction.USE],
+        }
+
+    def _start_prefetch(self, reader: TreeReader, parallel: ParallelRestore, memory: int) -> None:
+        """Start fetching and decompressing the snapshot's pages in background threads. This uses cores that
+        would be idle while the restore checks files and criu rebuilds the skeleton.
+        """
+        self._prefetcher = reader.prefetch(
+            [name for name in reader.streams if name.startswith("pages/") and not parallel.is_large(name)],
+            threads=self._settings.threads - 1,
+            memory=memory,
+        )
+
+    def _fetch(self) -> None:
+        node, reader = self._restoring
+        make_private_dir(self._log.parent)
+        sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
+        families = {name: sizes.pop(name) for name in list(sizes) if is_worth_staging(name, sizes[name])}
+        reader.restore_pages(node.image_sinks(sizes), threads=self._settings.threads)
+
+        def write_stored(record: FileRecord, target: int) -> None:
+            sink = FileSink(target, sizes[record.carried])
+            try:
+                reader.restore_pages({record.carried: sink}, threads=self._settings.threads)
+            finally:
+                sink.close()
+
+        node.prepare(write_stored, self._request.snapshot)
+        if families:
+            alone = self._prefetcher.paused() if self._prefetcher else nullcontext()
+            with node.family_sinks(families) as sinks, alone:
+                reader.restore_pages(sinks, threads=self._settings.threads)
+
+    def _skeleton(self) -> None:
+        node, reader = self._restoring
+        node.skeleton()
+        alone = self._context.confer is None
+        node.reset(
+            resets.external_connections([reader.metadata["sockets"]])[0]
+            if alone
+            else self._record.get("outside", ())
+        )
+        if self._lease:
+            assert node.launched is not None
+            self._guarding = LeaseGuardProcess(
+                self._lease["lease"],
+                self._lease["node"],
+                self._store,
+                self._request.tree,
+                node.launched.init,
+                self._log,
+            )
+        self.stopped_since = time.monotonic()
+
+    def _pages(self) -> RestorePagesResult:
+        node, _ = self._restoring
+        assert self._parallel is not None
+        node.unlock()  # every tree has its sockets
+        written = 0
+
+        def progress(done: int, total: int) -> None:
+            nonlocal written
+            written = total
+            self._context.progress(done, total)
+
+        self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
+        node.fill()
+        if self._guarding:
+            self._guarding.confirm()
+        self.stopped_since = time.monotonic()  # time spent writing pages does not count
+        result: RestorePagesResult = {"poured_bytes": written}
+        if self._context.source_bytes:
+            more = self._parallel.source_bytes
+            result["source_bytes"] = {
+                kind: own + more[kind] for kind, own in self._context.source_bytes.items()
+            }
+        return result
+
+    def _go(self) -> RestoreGoResult:
+        node, _ = self._restoring
+        if self._request.addresses is not None:
+            self._translated = True
+            with self._network():
+                self._translate_addresses(self._request.addresses)
+        # Record first: from now on, every query for the job must find this tree.
+        self._save_record()
+        log_begin = self._log.stat().st_size if self._log.is_file() else 0
+        return {"pid": node.go(), "log_begin": log_begin}
+
+    def _translate_addresses(self, addresses: AddressTables) -> None:
+        """Lead the addresses that the job remembers to its present ones. Call it in the tree's network."""
+        node, _ = self._restoring
+        assert node.launched is not None
+        here = {address for each in netns.addresses().values() for address in each}
+        targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
+        entries, all_tcp = remembered.entries_for(targets, addresses.own, here), True
+        if entries:
+            try:
+                remembered.TreeAddresses(node.launched.init).update(entries)
+                all_tcp = False
+            except remembered.UnavailableError as error:
+                node.notes.append(remembered.limits_note(error))
+        old_addresses.reset(self._table, targets, all_tcp=all_tcp)
+
+    def _network(self) -> AbstractContextManager[None]:
+        return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()
+
+    def _save_record(self) -> None:
+        node, reader = self._restoring
+        assert node.launched is not None and self._own is not None
+        with suppress(JobNotFoundError):
+            self._before = self._store.find(self._request.job).record
+        first = reader.metadata["processes"][0]
+        record = new_record(
+            self._request.job,
+            self._request.incarnation,
+            node.launched,
+            root=reader.metadata["root"],
+            command=self._record.get("command") or first.get("cmdline", []),
+            folder=self._record.get("folder", ""),
+            log=self._log,
+            status=self._own / "status.json",
+            user=self._record.get("user", ""),
+            labels=self._record.get("labels"),
+            restored_from=self._request.snapshot,
+            owner=self._record.get("owner", ""),
+            start_findings=self._start_findings,
+        )
+        if into := self._request.into:
+            record = replace(
+                record,
+                standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",
+                former_addresses=self._record["former_addresses"],
+                ends=self._record["ends"],
+            )
+        elif self._request.addresses is None:  # in a cluster, the coordinator's record names the allocation
+            record = replace(
+                record,
+                labels=with_allocation_labels(record.labels, os.environ),
+                ends=allocation_end(os.environ),
+            )
+        self._store.save(record)
+        self._saved = record
+
+    def _complete(self) -> RestoreCompleteResult:
+        """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
+        is no longer killed if the restoring process dies.
+        """
+        node, record = self._node, self._saved
+        assert node is not None and record is not None, "GO comes first"
+        node.release()
+        if "gpu" in self._restoring[1].metadata:
+            self._nccl_up(record)
+        # A whole job may end at once; a part of one must not. A container's exit status speaks for itself.
+        is_part = self._request.addresses is not None and self._request.into is None
+        if is_part and self._store.find(record.id).state is not JobState.RUNNING:
+            raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
+        try:
+            node.end()
+        except OSError as error:  # no reason to kill a job that runs
+            node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
+        self.stopped_since = None
+        if not (self._record.get("log") or node.uses_log or self._request.into):
+            node.notes.append("the job's output goes where it went before, not to its log")
+        start_watcher(self._store, record, self._settings, gpu="gpu" in self._restoring[1].metadata)
+        return {"notes": node.notes, "log": record.log, "init": record.init}
+
+    def _nccl_up(self, record: JobRecord) -> None:
+        with suppress(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
+            ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
+            if new := self._request.addresses:
+                try:
+                    ranks.readdress(new.own, new.peers, new.endpoints)
+                except NcclFailedError as error:
+                    raise NcclNotRestoredError(
+                        evidence=["pid {pid}: {why}".format(**error.fields)]
+                    ) from error
+            left = ranks.resume(deadlines.GPU)  # they keep the time limit of their take
+            if any(status["state"] != "gone" for status in left):
+                raise NcclNotRestoredError(evidence=describe_statuses(left))
+            self._restoring[0].notes += [
+                f"NCCL was not confirmed: {line}" for line in describe_statuses(left)
+            ]
+
+    def finish(self, *, durable: bool) -> None:
+        """Do nothing: the restore's last phase, COMPLETE, has already cleaned up."""
+
+    def undo(self, error: BaseException | None = None) -> None:
+        """Kill the half-restored tree."""
+        self.stopped_since = None
+        if self._prefetcher is not None:
+            self._prefetcher.cancel()
+        if self._node is not None:
+            self._context.keep_log(self._node.log, error)
+            if isinstance(error, CwError):
+                error.evidence += [f"stays so: {note}" for note in self._node.notes]
+            self._node.abort()
+        if self._translated:
+            with suppress(procfs.ProcessGoneError), self._network():
+                old_addresses.remove(self._table)
+        if self._saved is not None and self._before is not None:
+            self._store.save(self._before)
+        elif self._saved is not None:
+            self._store.forget(self._request.job)
+        if self._own is not None:
+            discard_incarnation(self._own)

@@ -1,0 +1,479 @@
+"""The take of one tree, phase by phase."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict, replace
+from datetime import timedelta
+from typing import cast
+
+from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
+from cw_snapshot.coordinator.node.phases.take_errors import (
+    JobEndedError,
+    SnapshotLostError,
+    TakeAbortedError,
+    refuse_if_too_long,
+)
+from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
+from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+from cw_snapshot.coordinator.node.phases.upload import (
+    TreeUpload,
+    store_space_findings,
+    tree_writer,
+    writer_memory,
+)
+from cw_snapshot.coordinator.node.same_step.files import drop_rescues
+from cw_snapshot.coordinator.node.same_step.hooks import before_take
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.records import (
+    ContainerJson,
+    JobRecordJson,
+    WriteStatsJson,
+)
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.protocol.messages.take import (
+    PagesResult,
+    PauseEndResult,
+    PredictionJson,
+    PreflightResult,
+    ShadowInput,
+    ShadowResult,
+    TreeReportJson,
+)
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.coordinator.state.jobs.standbys import mark_saved
+from cw_snapshot.coordinator.state.jobs.termination import kill_root, killed_on_purpose
+from cw_snapshot.coordinator.state.owners import ROOT, owner_of
+from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
+from cw_snapshot.snapshot.containers import preflight_checks
+from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.criu.session import CriuDiedError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd
+from cw_snapshot.snapshot.preflight import restorability
+from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
+from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
+from cw_snapshot.snapshot.preflight.prediction import tree_size
+from cw_snapshot.snapshot.preflight.prediction.predict import Prediction, TreeSize
+from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
+from cw_snapshot.storage.write.writer import TreeWriter
+
+
+def _without_group(why: str) -> Finding:
+    fix = "let the nodes reach every TCP port of each other's agent address"
+    return Finding(
+        "claims-link", Severity.WARNING, "data that other nodes have too is stored again", why, fix
+    )
+
+
+class TakeParticipant(Participant):
+    """Runs the phases of a take for one tree on this node: preflight, the pause, and storing its pages.
+
+    :raises CwError: the job does not run here.
+    """
+
+    _kind = TreeTake
+
+    def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
+        self._request = request
+        self._context = context
+        self._settings = context.settings
+        self._record = None if request.root else context.store.running(request.job)
+        self._root = self._record.root_pid if self._record else request.root
+        self._root_start = 0
+        """The root process's start time. Together with its pid, it shows whether the job has ended."""
+        self._node: TreeTake | None = None
+        self._writer: TreeWriter | None = None
+        self._upload: TreeUpload | None = None
+        self._budget: ShadowBudget | None = None
+        self._pause_end = 0.0
+        self._stored_in_pause = 0.0
+        """Seconds spent storing pages during the pause."""
+        self._criu_died = False
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+        self._unheld: list[InTransitEnd] = []
+        """TCP connection ends in other trees that criu could not dump, since no descriptor holds them (not
+        yet accepted, or closed), and whose other end this tree may hold.
+        """
+        self.report = TreeTakeReport(request.job)
+
+    def run_phase(self, phase: Phase) -> JsonObject:
+        handlers = take_messages.PLAN.run_by(self.plan) if self._request.plan_only else self._handlers()
+        return handlers[phase]() or {}
+
+    def _handlers(self) -> dict[Phase, PhaseHandler]:
+        return {
+            **take_messages.OPEN.run_by(self._open),
+            Phase.STOP: self._stop_tree,
+            **take_messages.SKELETON.run_by(self._skeleton),
+            **take_messages.SHADOW.run_by(self._shadow),
+            **take_messages.GO.run_by(self._go),
+            **take_messages.PAGES.run_by(self._pages),
+            **take_messages.UPLOAD.run_by(self._drain_cache),
+        }
+
+    @property
+    def _tree_take(self) -> TreeTake:
+        assert self._node is not None, "OPEN comes first"
+        return self._node
+
+    # -- before the pause ---------------------------------------------------------------
+
+    def check(self) -> list[Finding]:
+        """Return the findings of preflight alone. Unlike :meth:`plan`, this predicts nothing, and so measures
+        nothing of this machine and reads none of the job's files.
+        """
+        return self._run_preflight(gpu_seconds_per_byte=0.0)[2]
+
+    def _run_preflight(self, gpu_seconds_per_byte: float) -> tuple[TreeTake, TreeSize, list[Finding]]:
+        """Return the take of the running tree, which has not begun; the tree's size; and the findings."""
+        request = self._request
+        tree = trees.find(self._root)
+        self._root_start = procfs.read_stat(self._root).starttime
+        facts = tree_size.read(tree, self._settings.library_copies)
+        limits = deadlines.take_limits(
+            DeadlineInputs(facts.processes, facts.private_bytes, facts.connections),
+            self._settings.pause_limit,
+            stop=request.stop,
+            gpu_seconds_per_byte=gpu_seconds_per_byte,
+        )
+        node = self._kind(
+            tree,
+            criu=find_criu(),
+            name=self._context.name,
+            limits=limits,
+            log_level=self._settings.criu_log_level,
+            guard_log=self._context.guard_log,
+            fault=request.fault,
+            alone=self._context.confer is None,
+            carry_size=self._settings.carry_size,
+            library_bytes=self._settings.library_copies,
+        )
+        findings = self._filter_findings(node.preflight(facts))
+        if self._settings.trusts(node.container):
+            findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
+        return node, facts, findings
+
+    def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
+        """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
+        stopped.
+        """
+        begun, request, report = time.monotonic(), self._request, self.report
+        node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
+        tree = node.tree
+        findings += self._same_step_findings(tree)
+        findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]
+        spent = 0.0 if request.plan_only else begun - self._context.begun
+        facts = replace(
+            facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
+        )
+        facts = self._count_gpus(node, facts)
+        self._budget = ShadowBudget(tree, facts, writer_memory(self._settings))
+        findings += self._budget.findings(goes_on=not request.stop)
+        facts = replace(facts, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
+        predicted = predictor.predict(facts, spent)
+        report.findings, report.predicted = (
+            findings + store_space_findings(self._settings, predicted),
+            predicted,
+        )
+        report.processes = len(tree.living)
+        report.preflight_seconds = time.monotonic() - begun
+        if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
+            raise PreflightRefusedError(bad)
+        return node, predicted
+
+    def _same_step_findings(self, tree: trees.Tree) -> list[Finding]:
+        if not (self._record and wants_same_step(self._record.labels)):
+            return []
+        found = before_take((member.pid for member in tree.living), plan_only=self._request.plan_only)
+        if not (found or self._request.plan_only):  # what a `recover` has left when it died
+            drop_rescues(self._settings.state_dir, self._request.job, timedelta(hours=1))
+        return found
+
+    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
+        """A hook for adding to a tree's size how its GPU memory is copied."""
+        return facts
+
+    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
+        """A hook for dropping preflight findings that don't apply to this take. This class keeps all; the
+        subclass for NCCL drops those that destroying the communicators will resolve.
+        """
+        return findings
+
+    def plan(self) -> TreeReportJson:
+        """Return the preflight findings and the predicted pause and size of a take (`take --plan`), without
+        stopping the job.
+        """
+        predictor = TakePredictor(self._request.job, self._settings)
+        node, predicted = self._inspect(predictor)
+        leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
+        if not (leased or remaining_refusals(self.report.findings, force=True)):
+            self.report.findings += restorability.predicted_findings(
+                node.tree, goes_on=not self._request.stop, carry_size=self._settings.carry_size
+            )
+        if self._request.collapse:
+            self.report.collapsing = predictor.planned_collapse(node.tree, predicted)
+        return self.report.to_json()
+
+    def _preflight(self) -> PreflightResult:
+        """Inspect the tree and refuse what can't be taken, before anything is stopped."""
+        recover_dead_operations(self._root)
+        context = self._context
+        repository = context.repository()
+        # First: its threads have settled by the time of the pause.
+        self._writer = tree_writer(
+            repository,
+            self._broker(repository),
+            self._settings,
+            lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
+            owner_of(self._record) if self._record else ROOT,
+            restorable=False,
+        )
+        predictor, evidence = TakePredictor(self._request.job, self._settings), []
+        node, predicted = self._inspect(predictor)
+        if self._request.collapse:
+            context.stage("collapse")
+            self.report.collapsing = predictor.collapse(node.tree, predicted)
+            if collapsed := self.report.collapsing.collapse.collapsed:
+                evidence = [f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were made huge pages before"]
+            node, predicted = self._inspect(predictor)  # that may have taken long
+        if not self._request.stop:
+            refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
+        self._node = node
+        self._upload = TreeUpload(node, self._writer, self._settings.threads, self._request.tree)
+        container = node.container
+        context.stage("pause")
+        record = self._record
+        if record and context.confer:  # the job's record has this table, which is as large as the job
+            record = replace(record, former_addresses={})
+        result: PreflightResult = {
+            "predicted": cast(PredictionJson, predicted.to_json()),
+            "findings": [finding.to_json() for finding in self.report.findings],
+            "processes": self.report.processes,
+            "record": cast(JobRecordJson, asdict(record)) if record else None,
+            "original": {  # a restore asks whether it still lives
+                "pid": self._root,
+                "starttime": self._root_start,
+                "boot": procfs.boot_id(),
+                "space": procfs.own_pid_namespace(),
+            },
+        }
+
+        if container:
+            return {
+                "container": cast(ContainerJson, container.to_json()),
+                "owner": container.owner,
+                **result,
+            }
+        return result
+
+    def _broker(self, repository: Repository) -> ChunkBroker:
+        """Return the broker of the tree's writer: the operation's, behind what earlier takes have stored."""
+        request, told = self._request, self._request.previous
+        if told is None:
+            return self._context.broker
+        previous = None
+        if told:
+            previous = ManifestRef(
+                told["manifest"], told["size"], locations=told["locations"], peers=tuple(told["peers"])
+            )
+        history = TreeHistory(
+            request.job, request.tree, previous, request.group.trees if request.group else ()
+        )
+        return KnownChunks(repository, history, self._context.broker)
+
+    def _why_longer(self) -> list[str]:
+        return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
+
+    def _open(self) -> PreflightResult:
+        facts = self._preflight()
+        self._tree_take.open()
+        return facts
+
+    # -- the pause ----------------------------------------------------------------------
+
+    def _stop_tree(self) -> None:
+        self._tree_take.stop()
+        self.stopped_since = self._tree_take.times.begin
+
+    def _skeleton(self) -> DumpedConnections:
+        self._tree_take.skeleton()
+        return self._tree_take.drain.facts
+
+    def receive_input(self, data: ShadowInput) -> None:
+        self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]
+
+    def _shadow(self) -> ShadowResult:
+        node, budget = self._tree_take, self._budget
+        node.drain.refuse_awaited(self._unheld)
+        node.shadow()
+        if budget is not None and not self._request.stop and not budget.fits_whole(node.tree):
+            self._store_in_pause(budget)
+        return {"without_shadow": node.without_shadow}
+
+    def _store_in_pause(self, budget: ShadowBudget) -> None:
+        """Store pages while the job is still paused, until the shadows fit into the memory that is left. This
+        is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
+        """
+        assert self._upload is not None
+        node, begun = self._tree_take, time.monotonic()
+        if not self._why_longer():
+            node.notes.append(GROWN)
+        try:
+            self._upload.store_until_shadows_fit(
+                budget, node.times.begin + self._settings.pause_limit.total_seconds()
+            )
+        except CwError as error:
+            error.evidence += self._why_longer()
+            raise
+        node.times.mark("shadowed")
+        self._stored_in_pause = time.monotonic() - begun
+
+    def _go(self) -> PauseEndResult:
+        if not self._request.stop:
+            self._tree_take.go()
+        return self._pause_over()
+
+    def _pause_over(self) -> PauseEndResult:
+        node = self._tree_take
+        self.stopped_since, self._pause_end = None, time.monotonic()
+        self.report.pause_seconds = None if self._request.stop else round(node.times.went, 6)
+        self.report.times = node.times.to_json()
+        return {"times": self.report.times, "notes": list(map(str, node.notes))}
+
+    # -- after the pause ----------------------------------------------------------------
+
+    def _pages(self) -> PagesResult:
+        node, writer, report = self._tree_take, self._writer, self.report
+        assert writer is not None and self._upload is not None
+        report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
+        self._context.stage("pages")
+        begun, reported = time.monotonic(), len(node.notes)
+        if group := self._context.group:
+            group.wait_until_connected()
+        manifest = self._upload.finish()
+        if group and group.trouble:
+            node.notes.append(_without_group(group.trouble))
+        report.findings += node.notes
+        report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
+        self._note_time()
+        result: PagesResult = {
+            "manifest": manifest.digest,
+            "size": manifest.size,
+            "index": manifest.index,
+            "locations": manifest.locations,
+            "metadata": manifest.metadata,
+            "findings": [finding.to_json() for finding in node.notes[reported:]],
+            "stats": cast(WriteStatsJson, asdict(report.stats)),
+            "extra_memory_bytes": report.extra_memory_bytes,
+            "seconds": round(time.monotonic() - begun, 3),
+        }
+        if group:
+            result["sample"] = group.sample.hex()
+        if self._context.behind is None:
+            result["unmarked_after"], result["packs_exist"] = writer.unmarked_after(), writer.packs_exist()
+            return result
+        behind = self._context.behind()
+        if self._request.previous is not None:  # else its locations lack the packs that it reused
+            result["share"] = behind.share(manifest, writer.needed_packs)
+        return {"uncached": behind.troubles[0], **result} if behind.troubles else result
+
+    def _drain_cache(self) -> take_messages.PacksChecked:
+        assert self._context.behind is not None and self._writer is not None
+        self._context.behind().drain(self._context.progress)
+        return {"unmarked_after": self._writer.unmarked_after(), "packs_exist": self._writer.packs_exist()}
+
+    def _note_time(self) -> None:
+        now = time.monotonic()
+        self.report.store_seconds, self.report.durable_seconds = (
+            now - self._pause_end + self._stored_in_pause,
+            now - self._context.begun,
+        )
+
+    def finish(self, *, durable: bool) -> None:
+        """Clean up. With `--stop`, kill the tree if its snapshot is durable, and resume it otherwise."""
+        if self._request.plan_only:
+            return
+        self._note_time()
+        node = self._tree_take
+        if self._request.stop and not durable:
+            node.abort()
+        else:
+            if self._request.stop:
+                if self._record is not None:
+                    mark_saved(self._record)
+                    kill_root(self._record)
+                node.kill()
+                self.report.stopped_job = True
+            node.end()
+        self._close_writer()
+
+    def undo(self, error: BaseException | None = None) -> None:
+        self.stopped_since = None
+        self._criu_died |= isinstance(error, CriuDiedError)
+        try:
+            if self._node is not None:
+                self.report.times = self._node.times.to_json()
+                self._context.keep_log(self._node.log, error)
+                self._node.abort()
+        finally:
+            self._close_writer()
+
+    def _close_writer(self) -> None:
+        if self._upload is not None:
+            self._upload.close()
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None
+            if self._context.behind:
+                self._context.behind().close()
+
+    # -- after a failure ----------------------------------------------------------------
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Turn the cause of a failed take into an error that also says whether the job still runs. Call this
+        after :meth:`undo`, and only for a job that has just this one tree.
+        """
+        if self._node is None:  # it was never touched
+            gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)
+            if isinstance(error, CwError) and gone and self._root_start and self._job_ended():
+                return JobEndedError(cause=error.message)
+            return error
+        if isinstance(error, OSError):
+            error = SystemFailedError(error)
+        if not isinstance(error, CwError):
+            cause = f"{type(error).__name__}: {error}"
+            return (
+                JobEndedError(cause=cause)
+                if self._job_ended()
+                else InternalError(what=f"{cause}; the job runs on")
+            )
+        error.evidence += map(str, self._node.notes)
+        if self._job_ended():
+            criu_died = self._criu_died or isinstance(error, CriuDiedError)
+            if criu_died and not (self._record and killed_on_purpose(self._record)):
+                error.evidence.append("the job has ended")
+                return error
+            return JobEndedError(cause=error.message, evidence=error.evidence)
+        resumed = self.report.pause_seconds is not None
+        if error.exit_code is ExitCode.HARMED or (error.exit_code is ExitCode.REFUSED and not resumed):
+            return error
+        if error.exit_code is ExitCode.ABORTED and not (resumed or self._request.stop):
+            return error
+        kind = SnapshotLostError if resumed else TakeAbortedError
+        return kind(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
+
+    def _job_ended(self) -> bool:
+        return not procfs.is_running(self._root, self._root_start)

@@ -1,0 +1,104 @@
+"""The errors of a failed take. Each tells the user whether the job still runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, merge_similar
+from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
+
+
+class SnapshotLostError(CwError):
+    """The snapshot was lost after the pause; the job runs on as before. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    code = "snapshot-lost"
+    exit_code = ExitCode.LOST
+
+
+class TakeAbortedError(CwError):
+    """The take was aborted; the job runs on as before. Cause: {cause}
+
+    Fix: {fix}
+    """
+
+    code = "take-aborted"
+    exit_code = ExitCode.ABORTED
+
+
+class JobEndedError(CwError):
+    """The job ended while it was taken; no snapshot was made. Cause: {cause}
+
+    Fix: `cw-snapshot ps --all` shows how it ended.
+    """
+
+    code = "job-ended"
+    exit_code = ExitCode.ABORTED
+
+
+class CommitTooLargeError(CwError):
+    """The snapshot's commit would have about {size} MiB for {trees} trees, and {limit} MiB are allowed; the
+    job runs on.
+
+    Fix: give the trees fewer labels, or shorter commands, or one command that reads its arguments from a
+    file.
+    """
+
+    code = "commit-too-large"
+    exit_code = ExitCode.REFUSED
+
+
+class NotEndedError(CwError):
+    """The job was not ended, because a restore of its snapshot would be refused; it runs on.
+
+    Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
+    """
+
+    code = "not-ended"
+    exit_code = ExitCode.ABORTED
+
+
+def restore_obstacles(findings: Iterable[Finding]) -> list[str]:
+    """Return the text of each finding that says the new snapshot could not be restored. If there is any,
+    `take --stop` leaves the job running.
+    """
+    return [str(finding) for finding in merge_similar(findings) if finding.code == NOT_RESTORABLE]
+
+
+class PauseTooLongError(CwError):
+    """The job would be paused for {predicted:.0f} ms, longer than the {allowed:.0f} ms of
+    --max-pause; it was not stopped.
+
+    Fix: raise `take --max-pause` (setting `max_pause`). For a single-node job, `take --plan` breaks down the
+    pause.
+    """
+
+    code = "pause-too-long"
+    exit_code = ExitCode.REFUSED
+
+
+class ShadowsDoNotFitError(CwError):
+    """The job's limits leave no room for all of its shadows, and within --max-pause too few pages were stored
+    for the rest to fit. The job runs on; no snapshot was made.
+
+    Fix: raise `take --max-pause` (setting `max_pause`), or the limit that `take --plan` names.
+    """
+
+    code = "shadows-do-not-fit"
+    exit_code = ExitCode.ABORTED
+
+
+def refuse_if_too_long(predicted: Prediction, allowed: timedelta, evidence: Sequence[str] = ()) -> None:
+    """Check a take's predicted pause against `--max-pause`. The time for copying GPU memory, and for
+    destroying and recreating NCCL communicators, is not counted.
+
+    :raises PauseTooLongError: the pause would be longer.
+    """
+    stopped = predicted.pause_seconds - predicted.parts.gpus - predicted.parts.nccl
+    if stopped > allowed.total_seconds():
+        milliseconds = {"predicted": stopped * 1e3, "allowed": allowed.total_seconds() * 1e3}
+        raise PauseTooLongError(evidence=evidence, **milliseconds)

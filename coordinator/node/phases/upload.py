@@ -1,0 +1,220 @@
+"""Store one tree's data in the repository: after the pause, or partly within it if the shadows would not fit
+into memory.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
+from cw_snapshot.coordinator.host.thread_priority import background_session, normal_priority, yield_to_job
+from cw_snapshot.coordinator.node.phases.take_errors import ShadowsDoNotFitError
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.state.owners import ROOT
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.images.metadata.schema import find_problem
+from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
+from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
+from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
+from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
+from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.read.sequential import ReadAheadLimits
+from cw_snapshot.storage.write.stats import WriteStats
+
+_MEMORY_PARTS = 4
+"""The divisor of the available memory that gives the budget for the takes' upload buffers: 4 means
+a quarter.
+"""
+_USEFUL_MEMORY = 8 << 30
+"""The most that one take uses by default. It keeps 8 page workers with 8 threads and 8 uploads each busy."""
+_MEMORY_PER_UPLOAD = 128 << 20
+"""What a take may use for each upload in flight, where that comes to more than `_USEFUL_MEMORY`."""
+_LEAST_MEMORY = 512 << 20
+"""The least memory, in bytes, that takes get for their upload buffers, however little the machine has
+available.
+"""
+_LEAST_IN_GROUP = 128 << 20
+"""The least memory, in bytes, that takes get for their upload buffers when our own cgroup is short of memory.
+It is what storing one tree needs.
+"""
+
+
+def _budgets() -> dict[str, int]:
+    """Return the bytes that the upload buffers of all concurrent takes may use together. There is one entry
+    for each memory cgroup that limits this process, and one with the key `machine`.
+    """
+    *groups, _ = cgroups.memory_of([os.getpid()])
+    in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
+    return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
+
+
+def default_memory() -> int:
+    """Return the bytes that the buffers of all takes may use without `--limit-memory`."""
+    return min(_budgets().values())
+
+
+def writer_memory(settings: Settings) -> int:
+    """Return the most bytes that one tree's buffers and page workers use."""
+    useful = max(_USEFUL_MEMORY, settings.upload_limit * _MEMORY_PER_UPLOAD)
+    return settings.limit_memory or min(default_memory(), useful)
+
+
+def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
+    """Split the memory limit between the reader and the writer when a snapshot is copied to another
+    repository. Return the writer's settings, and the reader's budget for keeping chunks that it will need
+    again. The writer first gets its minimum, and the rest is split evenly.
+    """
+    memory = settings.limit_memory or default_memory()
+    kept = max(0, memory - _LEAST_MEMORY) // 2
+    return replace(settings, limit_memory=memory - kept), ReadAheadLimits(kept=kept)
+
+
+def tree_writer(
+    repository: Repository,
+    broker: ChunkBroker,
+    settings: Settings,
+    progress: Callable[[WriteStats], None],
+    owner: str = ROOT,
+    *,
+    restorable: bool = True,
+) -> ParallelWriter:
+    """Return the writer that stores one tree's data in the repository. Its threads run at background
+    priority, and it shares its memory budget with the writers of other takes.
+
+    :param owner: the job's owner.
+    :param restorable: see `PackUploader`.
+    """
+    budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
+    memory = writer_memory(settings)
+    writer = ParallelWriter(
+        repository, broker, settings, memory=memory, progress=progress, restorable=restorable
+    )
+    writer.share(owner, budgets)
+    return writer
+
+
+def store_space_findings(settings: Settings, predicted: Prediction) -> list[Finding]:
+    """Return a warning if the repository's disk may be too small for the snapshot. S3 does not report free
+    space.
+    """
+    if settings.repository is None:
+        return []
+    try:
+        room = free_bytes(Path(settings.repository))
+    except OSError:  # remote or missing; opening it reports that
+        return []
+    known = predicted.stored_bytes
+    needed = predicted.stored_most_bytes if known is None else known
+    if room is None or room >= needed:
+        return []
+    evidence = f"{room >> 20} MiB free, {'at most' if known is None else 'about'} {needed >> 20} MiB to store"
+    fix = "free space there, or take into another repository"
+    return [Finding("store-room", Severity.WARNING, "the snapshot may not fit into the store", evidence, fix)]
+
+
+class TreeUpload:
+    """Stores all data of one tree's take. The caller must call :meth:`close`, also after success.
+
+    :param tree: number of the tree among those of the job.
+    """
+
+    def __init__(self, node: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
+        self._node, self._writer, self._tree = node, writer, tree
+        self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
+        self._reads: list[Future[None]] = []
+        self.total = 0
+        """The bytes of memory and files that this take has queued for storing so far; the total for the
+        progress display.
+        """
+
+    def store_until_shadows_fit(self, budget: ShadowBudget, deadline: float) -> None:
+        """Store pages while the job is still paused, until what the shadows still hold fits into the memory
+        that `budget` allows them.
+
+        :param deadline: CLOCK_MONOTONIC at which the pause must be over.
+        :raises ShadowsDoNotFitError: the deadline has passed.
+        """
+        with self._explained(), normal_priority():
+            self._add(self._node.page_streams())
+            while (held := self._node.held_bytes()) is not None and not budget.fits(held):
+                for read in filter(Future.done, self._reads):
+                    read.result()
+                if time.monotonic() > deadline:
+                    evidence = [f"{held >> 20} of {self.total >> 20} MiB were still to be read"]
+                    raise ShadowsDoNotFitError(evidence=evidence)
+                time.sleep(deadlines.POLL.total_seconds())
+
+    def finish(self) -> ManifestRef:
+        """Store the tree's remaining pages and files, and then its manifest. Return the manifest's digest and
+        size, which the commit lists.
+        """
+        with self._explained(), normal_priority() if self._node.stopped else background_session():
+            self._add(self._node.streams())
+            try:
+                for read in self._reads:
+                    read.result()
+            except BaseException:
+                self.close()
+                raise
+            metadata = self._node.metadata()
+            if fault := find_problem(metadata):  # now, while the job runs, and not at its restore
+                raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
+            return self._writer.finish(metadata)
+
+    def close(self) -> None:
+        """Cancel the upload if it has not finished, and wait for its threads to end."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+        self._writer.close()
+        self._pool.shutdown()
+
+    def _add(self, streams: Sequence[TakeStream]) -> None:
+        sizes = [sum(size for _, size in stream.source.runs()) for stream in streams]
+        self.total += sum(sizes)
+        self._writer.expect((stream.name, stream.source) for stream in streams)
+        add = self._writer.add_stream
+        for one, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):
+            self._reads.append(self._pool.submit(add, one.name, one.source, one.lane, one.size, begin=begin))
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except (CwError, OSError) as error:
+            if cause := self._node.shadow_loss_cause(error):
+                raise cause from error
+            # The stream that we waited for need not be the one that failed, whose error names the fix.
+            if isinstance(error, StoppedError) and isinstance(first := error.__cause__, Exception):
+                raise first from first.__cause__
+            raise
+
+
+def read_offsets(sizes: Sequence[int], tree: int) -> list[float]:
+    """Return where to begin reading each stream (a process's memory, or a file of the snapshot), as a
+    fraction of its size.
+
+    The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one's
+    reader compresses and stores every chunk, and the others only find duplicates. So rank r begins at the
+    r-th of 0, 1/2, 1/4, 3/4, 1/8, …: however many ranks there are, these offsets are evenly spread.
+
+    :param sizes: bytes of each stream; those of at least half the largest size count as ranks.
+    :param tree: number of the tree; the others are assumed to have as many ranks.
+    """
+    largest = max(sizes, default=0)
+    ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= largest]
+    found = [0.0] * len(sizes)
+    for number, index in enumerate(ranks, tree * len(ranks)):
+        found[index] = int(f"{number:b}"[::-1], 2) / (1 << number.bit_length())
+    return found

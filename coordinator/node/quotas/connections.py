@@ -1,0 +1,247 @@
+"""Admission control for an agent's unix sockets: decides which connections get a process, and when.
+
+A connection is *queued* until it has sent something; that costs only a descriptor. It is *opening* while its
+process reads the request. That process then claims a slot, one of the limited places for requests of that
+kind (such as `take` or `stop`), and keeps it until it ends. So requests of one kind never use up the places
+of another kind, although the agent itself reads none of them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
+from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.errors import LimitError
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
+
+QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
+OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
+REQUEST_SECONDS = 30.0
+_CHANNEL = "CW_AGENT_SLOTS_FD"
+"""The environment variable that gives the process serving a client's connection the descriptor of a socket to
+the agent. Over that socket, the process asks the agent to count it against the limit on concurrent requests
+of its kind, such as `take`.
+"""
+_MESSAGE = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class SocketLimits:
+    """The limits on the connections to one of the agent's unix sockets."""
+
+    kinds: Mapping[str, SlotLimit]
+    refusal: Callable[[LimitError], Sequence[bytes]]
+    """A function that turns a `LimitError` into the packets to send to the refused client. They must make
+    sense for any request, since the agent has not read the request.
+    """
+    rate: RateLimiter | None = None
+    container: SlotLimit | None = None
+    """The limit on how many connections one container may have to this agent socket at once, whatever their
+    requests; None for no such limit.
+    """
+
+
+def request_timeout_error() -> LimitError:
+    fix = "run the command again; a client must send its request at once."
+    return LimitError("time for a request", f"{REQUEST_SECONDS:g} s", "no whole request yet", fix)
+
+
+def claim_slot(kind: str, owner: str | None = None) -> None:
+    """Ask the agent for a slot: one of the limited places for concurrent requests of this kind, such as
+    `take`. Call it once, in the process that the agent has started to serve a client's connection.
+
+    The slot is held until that process ends.
+
+    :param owner: the owner against whose limit it counts; None for the connected client.
+    :raises LimitError: no slot is free.
+    """
+    if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
+        return
+    with socket.socket(fileno=int(fd)) as agent:
+        agent.send(json.dumps([kind, owner]).encode())
+        if refusal := json.loads(agent.recv(_MESSAGE) or "null"):
+            raise LimitError(**refusal)
+
+
+def caller_of(pid: int, uid: int) -> str:
+    """Return a string that identifies the user or container behind a connection to the agent. The connection
+    counts against that caller's limits until its request has been read.
+
+    The uid or cgroup alone would let one user pose as many and so evade the limits: a user namespace gives a
+    user thousands of uids (subuid(5)), and a delegated cgroup any number of cgroups.
+    """
+    if not pid:
+        return "out of sight"
+    if (maker := creator_of(pid)) is not None:
+        return of_uid(maker) if maker else _cgroups(pid)
+    space = procfs.namespace(pid, "pid")
+    return of_uid(uid) if space == procfs.own_pid_namespace() else f"pid namespace {space}"
+
+
+def _cgroups(pid: int) -> str:
+    return os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes())
+
+
+@dataclass(eq=False, slots=True)
+class _ClientConnection:
+    client: socket.socket
+    caller: str
+    held: list[tuple[SlotLimit, str]] = field(default_factory=list)
+    """The limits that this connection is counted against, each with the owner it is counted for. The last is
+    the limit of its current stage: queued, being read, or being served.
+    """
+
+
+class ConnectionServer:
+    """Accepts connections on one unix socket and starts a process for each, within the limits.
+
+    :param command: runs for each connection, with its descriptor as a last argument.
+    :param identify: the pid, uid and gid of a connection's other end.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        limits: SocketLimits,
+        identify: Callable[[socket.socket], tuple[int, int, int]],
+    ) -> None:
+        self._command, self._environment = command, environment
+        self._limits, self._identify = limits, identify
+        self._slots, self._events = SlotCounter(), selectors.DefaultSelector()
+        self._silent: dict[_ClientConnection, float] = {}
+        """The connections that have sent nothing yet, each with its deadline; the earliest first."""
+        self._ready: list[_ClientConnection] = []
+
+    def serve(self, listener: socket.socket) -> None:
+        """Accept connections for ever, and start a process to serve each. These processes are children of the
+        calling thread.
+        """
+        self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
+        while True:
+            deadline = next(iter(self._silent.values()), None)
+            for key, _ in self._events.select(None if deadline is None else deadline - time.monotonic()):
+                key.data()
+            while self._silent and self._silent[oldest := next(iter(self._silent))] <= time.monotonic():
+                self._stop_listening(oldest)
+                self._close(oldest, request_timeout_error())
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            client, _ = listener.accept()
+        except OSError:  # out of descriptors or memory
+            time.sleep(0.1)
+            return
+        one, limits = _ClientConnection(client, ""), self._limits
+        try:
+            pid, uid, _ = self._identify(client)
+            one.caller = caller_of(pid, uid)
+            if limits.rate:
+                limits.rate.count(one.caller, time.monotonic())
+            if limits.container and pid:
+                self._acquire(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
+            self._acquire(one, QUEUED, one.caller)
+            self._events.register(client, selectors.EVENT_READ, partial(self._on_readable, one))
+        except LimitError as error:
+            self._close(one, error)
+        except (OSError, procfs.ProcessGoneError):
+            self._close(one)
+        else:
+            self._silent[one] = time.monotonic() + REQUEST_SECONDS
+
+    def _on_readable(self, one: _ClientConnection) -> None:
+        self._stop_listening(one)
+        if self._slots.has_room(OPENING, one.caller):
+            self._start(one)
+        else:
+            self._ready.append(one)
+
+    def _start_ready(self) -> None:
+        for one in list(self._ready):
+            if self._slots.has_room(OPENING, one.caller):
+                self._ready.remove(one)
+                self._start(one)
+
+    def _start(self, one: _ClientConnection) -> None:
+        self._advance(one, OPENING, one.caller)
+        try:
+            with ExitStack() as undo:
+                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+                undo.enter_context(ours)
+                with one.client, theirs:
+                    process = subprocess.Popen(
+                        [*self._command, str(one.client.fileno())],
+                        env={**self._environment, _CHANNEL: str(theirs.fileno())},
+                        stdin=subprocess.DEVNULL,
+                        pass_fds=[one.client.fileno(), theirs.fileno()],
+                        start_new_session=True,
+                    )
+                undo.callback(process.wait)
+                undo.callback(process.kill)
+                ended = os.pidfd_open(process.pid)
+                undo.callback(os.close, ended)
+                for fd, handle in (
+                    (ours.fileno(), partial(self._on_claim, one, ours)),
+                    (ended, partial(self._on_exit, one, undo_later := ExitStack())),
+                ):
+                    self._events.register(fd, selectors.EVENT_READ, handle)
+                    undo.callback(self._forget, fd)
+                undo_later.push(undo.pop_all())
+        except OSError:  # out of descriptors, tasks or memory
+            self._close(one)
+
+    def _on_claim(self, one: _ClientConnection, channel: socket.socket) -> None:
+        if channel.fileno() < 0:  # its process has ended in the same round
+            return
+        self._forget(channel.fileno())
+        with suppress(OSError, ValueError):
+            kind, owner = json.loads(channel.recv(_MESSAGE))
+            refusal = None
+            try:
+                if kind in self._limits.kinds:  # a later release may have more
+                    self._advance(one, self._limits.kinds[kind], owner or one.caller)
+            except LimitError as error:
+                refusal = error.fields
+            channel.send(json.dumps(refusal).encode())
+        self._start_ready()
+
+    def _on_exit(self, one: _ClientConnection, resources: ExitStack) -> None:
+        resources.close()
+        self._close(one)
+        self._start_ready()
+
+    def _acquire(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        self._slots.acquire(limit, owner)
+        one.held.append((limit, owner))
+
+    def _advance(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        self._acquire(one, limit, owner)
+        self._slots.release(*one.held.pop(-2))
+
+    def _stop_listening(self, one: _ClientConnection) -> None:
+        del self._silent[one]
+        self._forget(one.client.fileno())
+
+    def _forget(self, fd: int) -> None:
+        with suppress(KeyError):
+            self._events.unregister(fd)
+
+    def _close(self, one: _ClientConnection, why: LimitError | None = None) -> None:
+        with suppress(OSError):
+            for packet in self._limits.refusal(why) if why else ():
+                one.client.send(packet, socket.MSG_DONTWAIT)
+        one.client.close()
+        while one.held:
+            self._slots.release(*one.held.pop())

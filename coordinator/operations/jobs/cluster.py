@@ -1,0 +1,254 @@
+"""Starting, stopping and inspecting a job that runs on the nodes of a cluster. Importing this module loads
+gRPC, which is slow.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache, cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.cluster import jobs, wait
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
+from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
+from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
+from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment, JobExit, JobHandle, JobReport
+from cw_snapshot.coordinator.operations.jobs.local import LocalJobHandle
+from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
+from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.state.operation_records import operations_dir, running_restore
+from cw_snapshot.coordinator.state.operations.abort import abort
+from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
+    from cw_snapshot.coordinator.node.jobs.logs import LogBlock, ReadLog
+
+
+class StopUnrecordedError(CwError):
+    """Job {job} has ended on {nodes}, but the cluster's store has not recorded that.
+
+    Fix: when the store is back, repeat `cw-snapshot stop {job}`. Until then a policy may recover the job.
+    """
+
+    code = "stop-unrecorded"
+    exit_code = ExitCode.UNREACHABLE
+
+
+class ClusterJobHandle(JobHandle):
+    """A job with one tree on each of several nodes, reached through their agents.
+
+    :param target_nodes: where to start or restore the job.
+    """
+
+    def __init__(self, job: str, environment: JobEnvironment, target_nodes: Sequence[str] = ()) -> None:
+        super().__init__(job, environment)
+        self._target_nodes = list(target_nodes)
+        self._records: ClusterJobStore = environment.store.cluster
+
+    @cached_property
+    def _cluster(self) -> Cluster:
+        return self.environment.load_cluster()
+
+    @cached_property
+    def _running_check(self) -> jobs.RunningCheck:
+        return jobs.RunningCheck(self._records, self._record(), self._cluster)
+
+    def _record(self) -> ClusterJob:
+        if (found := self._records.find(self.id)) is None:
+            raise JobNotFoundError(job=self.id)
+        return found
+
+    @property
+    def target_nodes(self) -> list[str]:
+        return self._target_nodes
+
+    def current_nodes(self) -> list[str]:
+        return self._record().nodes
+
+    def refuse_if_running(self, assume_dead: Sequence[str] = ()) -> None:
+        nodes = jobs.nodes_that_may_run(self._records, self._records.find(self.id))
+        jobs.refuse_if_running(self.id, nodes, self._cluster, assume_dead, patient=not self._records.shared)
+
+    def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
+        self.environment.store.refuse_if_running(self.id)
+
+    def clean_up_after_requeue(self) -> None:
+        self._wait_for_slow_nodes()
+        for node, _ in jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE):
+            self.environment.log(
+                f"{self.id} still ran on {node}, since before it was queued again; it was ended"
+            )
+
+    def _wait_for_slow_nodes(self) -> None:
+        """Wait until the agents that accept connections but are too slow to answer do answer. Their nodes are
+        alive, so the job's trees may still run there although the scheduler has requeued it.
+        """
+        deadline, logged = time.monotonic() + deadlines.SLOW_NODE.total_seconds(), ""
+        while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
+            evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
+            if time.monotonic() > deadline:
+                raise NodesMayRunJobError(job=self.id, evidence=evidence)
+            if logged != (logged := f"waiting, since {self.id} may still run on {'; '.join(evidence)}"):
+                self.environment.log(logged)
+
+    def start(
+        self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
+    ) -> JobReport:
+        cluster, nodes = self._cluster, self._target_nodes
+        with audit.action(self.environment.settings, "run", job=self.id, nodes=nodes):
+            job = jobs.start(
+                cluster,
+                self._records,
+                request,
+                nodes,
+                caller_environment(),
+                interface,
+                assume_dead,
+                self.environment.settings,
+            )
+        document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
+        document["start_findings"] = job.start_findings
+        return JobReport(document, f"{job.id} runs on {', '.join(job.nodes)}")
+
+    def describe(self) -> dict[str, Any]:
+        job = self._record()
+        return {name: getattr(job, name) for name in ("incarnation", "command", "nodes", "start_findings")}
+
+    def runs(self) -> bool:
+        return self._running_check()
+
+    def stop(self, grace: timedelta, assume_dead: Sequence[str] = ()) -> JobReport:
+        """Stop the job on all its nodes, with SIGKILL after `grace`. This also works for a job that another
+        machine has started, and of which we have no record.
+
+        :raises StopUnrecordedError: the trees have ended, but the store is away.
+        """
+        from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
+
+        known, epoch, outage = None, 0, None
+        try:
+            if (known := self._records.find(self.id)) is not None:
+                if self._records.shared:
+                    with suppress(MigrationUndecidedError):
+                        known = current_record(self._records, known, self._cluster)
+                epoch = self._fence(known)
+                known = self._records.mark_stop_requested(known)
+        except ClusterStoreUnreachableError as error:
+            outage = error
+        # Later commands will trust `stopped`, so the targets of an undecided migration must answer too.
+        needed = partial(jobs.nodes_that_may_run, self._records, known)
+        recorded = known.nodes if known else []
+        trees = jobs.end(self.id, recorded, self._cluster, grace, assume_dead, epoch, needed)
+        if known is not None and not outage:
+            try:
+                self._records.mark_stopped(known)
+            except ClusterStoreUnreachableError as error:
+                outage = error
+        if outage:
+            ended = ", ".join(dict.fromkeys(node for node, _ in trees))
+            raise (
+                StopUnrecordedError(job=self.id, nodes=ended, evidence=[outage.message]) if ended else outage
+            )
+        if known is None and not trees:
+            return LocalJobHandle(self.id, self.environment).stop(grace, assume_dead)
+        CachedSnapshots(self.environment.settings, self.id).job_stopped()
+        nodes = [node for node, _ in trees]
+        document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in trees]}
+        where = ", ".join(dict.fromkeys(nodes)) or "nodes that are assumed dead"
+        return JobReport(document, f"{self.id} has ended on {where}")
+
+    def _fence(self, known: ClusterJob) -> int:
+        """Take over from commands that have lost their hold on the job, and return our epoch. Return 0 if a
+        command is at work, which must not keep the job from being stopped.
+        """
+        if self._records.shared:
+            with suppress(BusyError), self._records.lock(self.id):
+                if self._records.find(self.id) == known:
+                    limit = jobs.OPTIONAL_NODE_TIMEOUT
+                    return fence_nodes(self._records, self.id, self._cluster, known.may_run_on, limit)
+        return 0
+
+    def terminate(self) -> None:
+        """Stop the job on all its nodes because the scheduler has sent SIGTERM. A running recovery is aborted
+        first: otherwise the agents would keep the job after its allocation has ended.
+        """
+        state_dir = self.environment.settings.state_dir
+        self._records.mark_stop_requested(self._record())
+        if restoring := running_restore(state_dir, self.id):
+            with suppress(CwError):  # it has just ended
+                abort(operations_dir(state_dir) / restoring)
+            # The first mark may have gone to the record that the restore was about to replace.
+            self._records.mark_stop_requested(self._record())
+        jobs.end(self.id, self._record().nodes, self._cluster, deadlines.STOP_GRACE)
+
+    def wait(self) -> JobExit:
+        env = self.environment
+        ended = wait.wait(self._records, self._record(), self._cluster, env.log)
+        text = f"{self.id} has ended on all its nodes"
+        return JobExit(ended.to_json(), text, ended.exit_code, ended.job.started, ended.exit_code != 0)
+
+    @contextmanager
+    def log_readers(self, nodes: Sequence[str] = ()) -> Iterator[dict[str, ReadLog]]:
+        job = self._record()
+        if self._records.outage(self.id):
+            job = current_record(self._records, job, self._cluster)
+            trees = jobs.tree_states(job, self._cluster)
+            if doubt := doubt_about_copy(self._records, job, trees, self._cluster):
+                raise doubt
+        if unknown := sorted(set(nodes) - set(job.nodes)):
+            raise UsageError(what=f"job {job.id} runs on {', '.join(job.nodes)}, not on {', '.join(unknown)}")
+        names, cluster = participant_names(job.nodes), self._cluster
+        wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
+        with ExitStack() as stack:
+            client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
+
+            def nodes_now() -> list[str]:
+                now = current_record(self._records, job, cluster)
+                return (now if now.incarnation == job.incarnation else job).nodes
+
+            placed = nodes_now()
+
+            def read(tree: int, offset: int, tail: int | None) -> LogBlock:
+                nonlocal placed
+                if not self._records.shared:  # a store is not asked for each block of each tree
+                    placed = nodes_now()
+                node = placed[tree]
+                block: LogBlock = client(node).log(job.id, tree, offset, tail)
+                if block.ended:  # on this node; it may only have migrated
+                    placed = nodes_now()
+                return replace(block, ended=block.ended and placed[tree] == node)
+
+            yield {names[tree]: partial(read, tree) for tree in wanted}
+
+    def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
+        nodes = self.current_nodes()
+        with self._cluster.connect(nodes) as clients:
+            answers = ask_all({t: partial(clients[node].links, self.id, t) for t, node in enumerate(nodes)})
+        processes: dict[str, list[dict[str, Any]]] = {}
+        errors = []
+        for tree, answer in answers.items():
+            if isinstance(answer, CwError):
+                errors.append(answer)
+            else:
+                processes.setdefault(nodes[tree], []).extend(answer)
+        if len(errors) == len(nodes):
+            raise errors[0]
+        return processes, [error.message for error in errors]
+
+    def straggler(self, seconds: float) -> Straggler:
+        from cw_snapshot.coordinator.diagnostics.links.stragglers import recent_straggler
+
+        return recent_straggler(self._record(), self._cluster, seconds)

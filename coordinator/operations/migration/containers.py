@@ -1,0 +1,275 @@
+"""The coordinator's part in migrating a job that runs in containers: choose the waiting standbys, pair the
+containers' networks, and keep the job's records with it. See docs/internals/migration.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes
+from cw_snapshot.coordinator.cluster.standbys import (
+    OtherSlurmJobError,
+    destinations_for,
+    standbys_in,
+    waiting_standbys,
+)
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.containers import container_fields
+from cw_snapshot.coordinator.operations.migration.flow_check import FlowEnd, check_container_flows
+from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
+from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting, Sockets
+from cw_snapshot.coordinator.operations.placement import Interfaces
+from cw_snapshot.coordinator.protocol.messages.containers import (
+    CONTAINER,
+    ContainerAnswer,
+    ContainerMigrationInfo,
+    ContainerQuestion,
+)
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.state.jobs.start_findings import from_record
+from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+
+_SHOWN = 8
+_PROBED_PATHS = 3
+"""For each migrating tree. Rank 0 may have thousands, but a cluster has one kind of network."""
+
+
+class NoStandbyError(CwError):
+    """No container waits on {where} for tree {tree} of job {job}. The job keeps running where it is.
+
+    Fix: start one there like the old one: the same image, user, volumes and cw-standby options, with
+    `--nnodes {trees} --node-rank {tree}`. Wait until its log says that it waits.
+    """
+
+    code = "no-standby"
+    exit_code = ExitCode.REFUSED
+
+
+class JobRecordStaleError(CwError):
+    """This machine's record of job {job} is out of date.
+
+    Fix: run the command on {node}. Without a cluster store, the node of rank 0 keeps the record.
+    """
+
+    code = "record-stale"
+    exit_code = ExitCode.REFUSED
+
+
+def _ask(job: ClusterJob, cluster: Cluster, *, alone: bool) -> dict[int, ContainerAnswer | CwError]:
+    with cluster.connect(job.nodes) as clients:
+        questions = {
+            tree: (clients[node], ContainerQuestion(job=job.id, tree=None if alone else tree))
+            for tree, node in enumerate(job.nodes)
+        }
+        return ask_each(CONTAINER, questions, only_reads=True)
+
+
+def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tuple[ClusterJob, bool]:
+    """Return a job's record, and whether the job has one container. Only its node knows such a job.
+
+    :raises JobNotFoundError: there is no record, and the first source node has no such container.
+    """
+    known = executor.store.cluster.find(request.job)
+    if known is None or known.in_containers:  # the id may have been that of several containers before
+        asked = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
+        found = _ask(asked, executor.cluster, alone=True)[0]
+        if not isinstance(found, CwError):
+            if found["job"] is None:
+                raise ContainerMigrationError(job=request.job)
+            return ClusterJob(**found["job"]), True
+        if known is None and found.code not in ("job-not-found", "unknown-topic"):
+            raise found
+        if known is None and found.code == "unknown-topic":
+            why = f"the agent of {asked.nodes[0]} is too old to say whether it is a container; upgrade it"
+            raise JobNotFoundError(job=request.job, evidence=[why])
+    return executor.job(request.job), False
+
+
+def _why_unfit(one: Standby, job: ClusterJob, tree: int, request: MigrationRequest) -> str:
+    """Return why a waiting container was not chosen for a tree."""
+    if one.target.owner != job.owner:
+        return f"belongs to {one.target.owner}, and the job to {job.owner}"
+    if one.trees != len(job.nodes):
+        return f"has --nnodes {one.trees}, and the job {len(job.nodes)}"
+    if not (one.spare or one.tree == tree):
+        return f"has --node-rank {one.tree}"
+    if one.node in request.sources:
+        return "is on a node that is to be left"
+    if request.destinations and one.node not in request.destinations:
+        return "would fit, but --to does not name its node"
+    return "is needed for another tree" if request.destinations else "is on a drained node, or is taken"
+
+
+class ContainerMoves:
+    """The containers that one migration's trees leave and enter.
+
+    :raises CwError: a tree does not run behind a standby, or no standby waits for it.
+    """
+
+    def __init__(
+        self, request: MigrationRequest, job: ClusterJob, executor: ClusterExecutor, *, alone: bool
+    ) -> None:
+        self._job, self._executor, self.alone = job, executor, alone
+        answers = _ask(job, executor.cluster, alone=alone)
+        for tree, answer in answers.items():
+            if isinstance(answer, CwError) and answer.code == "unknown-topic":
+                raise AgentTooOldError(node=job.nodes[tree])
+        self._old = answers_of(answers)
+        if not all(one["standby"] for one in self._old.values()):
+            raise ContainerMigrationError(job=job.id)
+        self._node_keeps_record = alone or not executor.store.cluster.shared
+        kept = self._old[0]["job"]
+        if (
+            self._node_keeps_record
+            and kept
+            and any(kept[field] != getattr(job, field) for field in ("incarnation", "nodes", "redirects"))
+        ):
+            raise JobRecordStaleError(job=job.id, node=job.nodes[0])
+        self.into = self._choose(request)
+        """The standby that receives each migrating tree."""
+
+    def _choose(self, request: MigrationRequest) -> dict[int, Standby]:
+        job, named = self._job, dict(zip(request.sources, request.destinations, strict=False))
+        found = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
+        waiting = [one for one in found if one.node not in request.sources and one.trees == len(job.nodes)]
+        if not named:
+            states = Membership.of(self._executor.settings).states(sorted({one.node for one in waiting}))
+            waiting = [one for one in waiting if not (states[one.node].draining or states[one.node].off)]
+        chosen, own = {}, job.labels.get(JOB_LABEL)
+        for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
+            there = (one for one in waiting if named.get(node, one.node) == one.node)
+            if not (fitting := destinations_for(there, tree, job.owner)):
+                where, why = named.get(node, "another node that is in service"), self._misfits(request, tree)
+                raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
+            if not (inside := [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]):
+                raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
+            chosen[tree] = inside[0]
+            waiting.remove(inside[0])
+        return chosen
+
+    def _misfits(self, request: MigrationRequest, tree: int) -> list[str]:
+        """Return the named nodes that don't answer, and why each waiting container can't have the tree."""
+        answers = describe_nodes(self._job.id, self._executor.cluster, ())
+        errors = (answers[node] for node in request.destinations if node in answers)
+        return [
+            *(error.message for error in errors if isinstance(error, CwError)),
+            *(
+                f"a container that waits on {one.node} {_why_unfit(one, self._job, tree, request)}"
+                for one in standbys_in(answers)[:_SHOWN]
+            ),
+        ]
+
+    @property
+    def warnings(self) -> list[Finding]:
+        """Return a warning for each chosen container that has GPUs, but a cw-standby without --gpu."""
+        found = (from_record(one.findings, f"the new container on {one.node}") for one in self.into.values())
+        return [finding for own in found for finding in own if finding.code == GPU_CODE]
+
+    def rerouting(self, facts: Mapping[str, wire.NodeFacts]) -> Rerouting:
+        """Return the migration's address changes. A container with a network of its own counts as a node.
+
+        :raises UsageError: trees would begin or cease to share a network.
+        """
+        job, interfaces = self._job, dict[str, Interfaces](self._executor.interfaces)
+        names: dict[tuple[str, ...], str] = {}
+
+        def network(node: str, own: Interfaces | None, name: str) -> str:
+            addresses = {address for each in (own or {}).values() for address in each}
+            if own is None or addresses == {a for one in facts[node].interfaces for a in one.addresses}:
+                return node
+            name = names.setdefault((node, *sorted(addresses or [name])), name)  # a pod's containers share it
+            interfaces[name] = own
+            return name
+
+        old = [
+            network(n, self._old[t]["interfaces"], f"container {t} on {n}") for t, n in enumerate(job.nodes)
+        ]
+        moves: dict[str, str] = {}
+        for tree, one in self.into.items():
+            new = network(one.node, one.target.interfaces, f"the new container {tree} on {one.node}")
+            if new in old or (old[tree] not in moves and new in moves.values()):
+                raise UsageError(what=f"tree {tree} would share the network of {new}; choose another node")
+            if moves.setdefault(old[tree], new) != new:
+                raise UsageError(what=f"the trees in the network of {old[tree]} can only move together")
+        first_nodes = [] if names else job.first_nodes
+        return Rerouting(replace(job, nodes=old, first_nodes=first_nodes), moves, interfaces)
+
+    def check_flows(self, rerouting: Rerouting, sockets: Sockets) -> tuple[list[Finding], list[str]]:
+        """Test the network on paths that the migrated connections will take. Return refusals and notes."""
+
+        def end(tree: int, address: str) -> FlowEnd:
+            if new := self.into.get(tree):
+                return FlowEnd(new.node, tree, new.target.key, address)
+            return FlowEnd(self._job.nodes[tree], tree, "", address)
+
+        pairs = [
+            (end(tree, own), end(peer, theirs))
+            for tree in sockets
+            for own, peer, theirs in rerouting.peers(tree, sockets)[:_PROBED_PATHS]
+        ]
+        if not pairs:
+            return [], []
+        return check_container_flows(
+            self._job.id, self._executor.cluster, pairs, rerouting.used_ports(sockets)
+        )
+
+    def job_after(self, rerouted: ClusterJob) -> ClusterJob:
+        """Return the job's record after the commit, given the one that :meth:`rerouting` has computed."""
+        job = self._job
+        nodes = [self.into[tree].node if tree in self.into else node for tree, node in enumerate(job.nodes)]
+        after = replace(rerouted, nodes=nodes, first_nodes=job.first_nodes or job.nodes)
+        if first := self.into.get(0):
+            fields = container_fields(first.target, job.labels, None)
+            return replace(after, labels=fields["labels"], ends=fields["ends"])
+        return after
+
+    def destination_part(self, tree: int) -> ContainerMigrationInfo:
+        key = self.into[tree].target.key
+        return {"alone": self.alone, "standby": key, "incarnation": self._job.incarnation}
+
+    def first_part(self, after: ClusterJob) -> ContainerMigrationInfo:
+        """Return what the participant needs that has tree 0 after the commit."""
+        return {"job": asdict(after)} if self._node_keeps_record else {}
+
+    def lost_nodes(self, job: ClusterJob) -> list[str]:
+        """Return the nodes that say that their tree of the job no longer runs."""
+        answers = _ask(job, self._executor.cluster, alone=self.alone)
+        gone = ("job-not-found", "job-not-running", "process-gone")
+        return [job.nodes[t] for t, one in answers.items() if isinstance(one, CwError) and one.code in gone]
+
+    def add_hosts(self) -> None:
+        """Before the pause, count the destinations among the nodes that may run a pod's job."""
+        self._change_hosts((), {})
+
+    def settle_hosts(self, *, committed: bool) -> None:
+        """Once every node has applied the outcome, drop those without a tree from a pod's hosts. If this
+        fails, the job's next pod only has more nodes to ask.
+        """
+        before, new = set(self._job.nodes), {one.node for one in self.into.values()}
+        left = {self._job.nodes[tree] for tree in self.into} if committed else new - before
+        first = self.into.get(0) if committed else None
+        with suppress(CwError):
+            self._change_hosts(left, {"standby": f"{first.node}/{first.target.key}"} if first else {})
+
+    def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
+        """Change `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes."""
+        if isinstance(store := open_store(self._executor.settings), KubernetesStore):
+            new, gone = {one.node for one in self.into.values()}, set(without)
+            store.update(
+                f"pods/{self._job.id}.json",
+                lambda old: old and {**old, **fields, "nodes": sorted({*old.get("nodes", ()), *new} - gone)},
+            )

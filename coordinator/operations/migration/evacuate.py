@@ -1,0 +1,204 @@
+"""Moves a job off nodes that are still alive: migrates it to spares, or else takes it, stops it and restores
+it on them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+
+from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.cluster.node_survey import survey_nodes
+from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.connections import LateOutsideConnectionError
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
+from cw_snapshot.coordinator.operations.migration.containers import job_to_migrate
+from cw_snapshot.coordinator.operations.migration.migrate import migrate
+from cw_snapshot.coordinator.operations.migration.plan import MigrationReport, MigrationRequest
+from cw_snapshot.coordinator.operations.migration.pods import migrate_pods
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.format.commit import SnapshotRef
+
+_RESTART_WOULD_FAIL = (
+    *("busy", "container-stays", "restore-refused", "placement"),
+    *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ", "rdma-ports-missing"),
+)
+"""The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
+spares, would fail too.
+"""
+_NO_RESTART = "--or-restart can't restart containers: only their scheduler can, after `take --stop`"
+_NOT_LIVE = "with --or-restart, GPUs migrate live only if you add --live-gpu"
+
+
+class NotRestartedError(CwError):
+    """Job {job} was stopped with the snapshot {snapshot}, and could not be restored.
+
+    Fix: resolve the cause, then `cw-snapshot recover {job}`.
+    """
+
+    code = "not-restarted"
+    exit_code = ExitCode.HARMED
+
+
+@dataclass(frozen=True, slots=True)
+class EvacuationOptions:
+    """The options of `migrate` besides the migration itself: for getting its destinations, for stopping and
+    restoring the job if it is refused, and for draining the source nodes.
+    """
+
+    or_restart: bool
+    gpu: bool
+    drain: str | None
+    plan_only: bool = False
+    if_idle: bool = False
+    """Refuse named nodes that run another job."""
+
+
+def evacuate(
+    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
+    """Get spare nodes and migrate the job to them. If that is refused and `how.or_restart` is set, take the
+    job, stop it and restore it there.
+
+    :raises CwError: with the exit codes of :func:`migrate`.
+    """
+    jobs, notes = site.store.cluster, list[str]()
+    jobs.require_store(request.job)
+    job, alone = job_to_migrate(request, site)
+    if not alone and jobs.open_migration(job.id):
+        job = current_record(jobs, job, site.cluster)
+    request.check(job)
+    if job.in_containers:
+        try:
+            if namespace_of(job.owner):
+                return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
+            return _into_standbys(request, how, site, progress)
+        except CwError as error:
+            if how.or_restart and error.exit_code is ExitCode.REFUSED and error.code != "busy":
+                error.evidence += [_NO_RESTART, *([_NOT_LIVE] if how.gpu and not request.gpu else [])]
+            raise
+    with _destinations(request, how, job, site, notes) as spares:
+        try:
+            chosen = replace(request, destinations=list(spares.values()))
+            report = migrate(chosen, site, progress, plan_only=how.plan_only)
+        except CwError as error:
+            # A transfer whose reader keeps up looks idle until the job is stopped.
+            refused = error.exit_code is ExitCode.REFUSED or error.code == LateOutsideConnectionError.code
+            if not (how.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
+                raise
+            notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
+            with jobs.restart_lock(job.id):
+                saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
+                report = _restart(saving, spares, site, progress)
+    report.notes += notes
+    return report
+
+
+def _into_standbys(
+    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
+    """Migrate a job in containers. Its destinations have been scheduled already, so no scheduler is asked,
+    and only new containers could restart it.
+    """
+    for node in request.destinations:
+        site.cluster.address(node)
+    if how.if_idle and request.destinations:
+        require_no_other_job(request.job, site.cluster, request.destinations)
+    report = migrate(request, site, progress, plan_only=how.plan_only)
+    for node in request.sources:
+        if how.drain is not None and not how.plan_only:
+            Membership.of(site.settings).drain(node, how.drain)
+    return report
+
+
+@contextmanager
+def _destinations(
+    request: MigrationRequest,
+    how: EvacuationOptions,
+    job: ClusterJob,
+    site: ClusterExecutor,
+    notes: list[str],
+) -> Iterator[dict[str, str]]:
+    """Hold a destination for each source, and yield them by source. The scheduler is asked unless the user
+    has named the nodes and wants nothing but a live migration.
+    """
+    old, named, plain = request.sources, request.destinations, not (how.or_restart or how.drain)
+    for node in named:
+        site.cluster.address(node)
+    replacement = NodeReplacement(
+        job,
+        site.store.cluster,
+        site.cluster,
+        site.settings,
+        notes,
+        plan_only=how.plan_only,
+        if_idle=how.if_idle,
+    )
+    site.check_holds = replacement.check_holds
+    with ExitStack() as held:
+        if named and plain:
+            held.enter_context(replacement.hold_named(old, named))
+            spares = dict(zip(old, named, strict=True))
+        else:
+            found = survey_nodes(job.id, site.cluster, named or site.cluster.nodes)
+            try:
+                spares = held.enter_context(replacement.acquire(old, named, found, how.drain))
+            except NoSparesError as error:
+                if plain:  # the code that it has always had
+                    raise NoSpareError(job=job.id, evidence=error.evidence) from error
+                raise
+        yield spares
+
+
+def _restart(
+    saving: TakeRequest, spares: dict[str, str], site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
+    jobs, job, repository = site.store.cluster, site.job(saving.job), open_repository(site.settings)
+
+    def on(nodes: list[str]) -> ClusterExecutor:
+        return ClusterExecutor(site.store, site.settings, nodes, site.cluster)
+
+    on_spares = on([spares.get(node, node) for node in job.nodes])
+    on_spares.check_holds = site.check_holds
+    site.check_holds()
+    begun = time.monotonic()
+    jobs.update(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
+    try:
+        taken = take(saving, on(job.nodes), repository, progress)
+    except CwError as error:
+        if error.exit_code is ExitCode.HARMED:
+            raise
+        jobs.update(job, leaving=[])
+        raise MigrationAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
+    request = RestoreRequest(SnapshotRef(job.id, taken.snapshot), replaces=job)
+    try:
+        restored = restore(request, on_spares, repository, progress)
+    except CwError as error:
+        evidence = [error.message, *error.evidence]
+        try:
+            restore(request, on(job.nodes), repository, progress)
+        except CwError as worse:
+            evidence += [f"on its old nodes: {worse.message}", *worse.evidence]
+            raise NotRestartedError(job=job.id, snapshot=taken.snapshot, evidence=evidence) from worse
+        cause = "it could not be restored on the spares, and was restored on its old nodes"
+        raise MigrationAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
+    return MigrationReport(
+        job.id,
+        trees=[tree for tree in restored.trees if tree["from"] != tree["to"]],
+        findings=taken.findings,
+        notes=[*taken.notes, *restored.notes],
+        pause_seconds=round(time.monotonic() - begun, 3),
+        snapshot=taken.snapshot,
+    )

@@ -1,0 +1,511 @@
+"""Migrate the trees of some nodes to other nodes while the job stays alive."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
+from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
+from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.host.signals import defer_signals
+from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
+from cw_snapshot.coordinator.operations import connections, failures
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.migration.commit import (
+    MigratedRanksLostError,
+    MigratedRanksUnknownError,
+    MigratedTreeLostError,
+    TwoPhaseCommit,
+    refuse_if_waiting,
+)
+from cw_snapshot.coordinator.operations.migration.containers import ContainerMoves, job_to_migrate
+from cw_snapshot.coordinator.operations.migration.plan import (
+    TREE_FIELDS,
+    MigrationReport,
+    MigrationRequest,
+)
+from cw_snapshot.coordinator.operations.migration.ranks import UnconfirmedRanks, await_ranks
+from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
+from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
+from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    ContainerInput,
+    CutInput,
+    PreCopyInput,
+    RebuildInput,
+    TreeFigures,
+)
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey, ResultT
+from cw_snapshot.coordinator.protocol.messages.records import LeaseJson, SocketJson
+from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, OpenMigration
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+
+_RANKS_LOST = ("nccl-lost", "gpu-lost")
+"""The codes with which a node says that it has killed ranks that did not come back."""
+
+
+class MigrationUnrecordedError(CwError):
+    """The outcome of the migration of job {job} could not be recorded: {why}. The job may be on its
+    new nodes.
+
+    Fix: repair that, then run `cw-snapshot settle {job}`.
+    """
+
+    code = "move-unrecorded"
+    exit_code = ExitCode.HARMED
+
+
+class NoLinkInterfaceError(CwError):
+    """Node {node} has no address on an interface named {interface}; it has {interfaces}.
+
+    Fix: name one of these with --interface.
+    """
+
+    code = "no-link-interface"
+    exit_code = ExitCode.REFUSED
+
+
+def migrate(
+    request: MigrationRequest, executor: ClusterExecutor, progress: ProgressSink, *, plan_only: bool = False
+) -> MigrationReport:
+    """Migrate all trees of the source nodes at once; with `plan_only`, only report what would happen.
+
+    :raises CwError: the migration failed. If the error's exit code is 2, 3 or 4 (wrong usage, refused,
+        aborted), the job still runs on its old nodes. If it is 10, the job is still paused or is harmed, and
+        the message says what to do.
+    """
+    return with_retries(partial(_attempt, request, executor, progress, plan_only=plan_only))
+
+
+def _attempt(
+    request: MigrationRequest,
+    executor: ClusterExecutor,
+    progress: ProgressSink,
+    attempt: Attempt,
+    *,
+    plan_only: bool,
+) -> MigrationReport:
+    options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
+    report = MigrationReport(request.job, retries=attempt.earlier)
+    with executor.session("migrate", request.job, None if plan_only else {"options": options}, progress):
+        executor.store.cluster.require_store(request.job)
+        job, alone = job_to_migrate(request, executor)
+        if earlier := executor.store.cluster.open_migration(job.id):
+            if not plan_only:
+                settle(executor.store.cluster, earlier, executor.cluster)
+            job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
+        request.check(job)
+        containers = ContainerMoves(request, job, executor, alone=alone) if job.in_containers else None
+        try:
+            _Migration(request, job, containers, executor, report, plan_only=plan_only).run(attempt)
+            report.notes += attempt.notes
+        finally:
+            if executor.op:
+                executor.op.result = report.to_json()
+    return report
+
+
+def _link_paths(
+    node: str, source: wire.NodeFacts, destination: wire.NodeFacts, chosen: Sequence[str]
+) -> dict[str, str]:
+    """Return the addresses from which the source `node` sends pages, each with the destination's address on
+    the interface of that name, or "". Older agents use only the first.
+
+    Unless interfaces are `chosen`, these are the source's first and all that both nodes have, except those
+    for management and those whose address both have, such as a container bridge's.
+    """
+    ours, theirs = (
+        {i.name: min(i.addresses, key=lambda address: ":" in address) for i in f.interfaces if i.addresses}
+        for f in (source, destination)
+    )
+    if missing := [name for name in chosen if name not in ours]:
+        raise NoLinkInterfaceError(node=node, interface=missing[0], interfaces=", ".join(ours) or "none")
+    shared = (n for n in ours if n in theirs and not n.startswith("mgmt") and ours[n] not in theirs.values())
+    names = chosen or [job_addresses(node, source, None)[0], *shared]
+    pairs = ((ours[name], theirs.get(name, "")) for name in names)
+    return {host: own if (":" in own) == (":" in host) else "" for host, own in pairs}
+
+
+class _Migration:
+    """One attempt at a migration. It makes each participant a source, a destination or a tree that stays, and
+    passes results from one to another.
+    """
+
+    def __init__(
+        self,
+        request: MigrationRequest,
+        job: ClusterJob,
+        containers: ContainerMoves | None,
+        executor: ClusterExecutor,
+        report: MigrationReport,
+        *,
+        plan_only: bool,
+    ) -> None:
+        self._request, self._job, self._executor, self._report = request, job, executor, report
+        self._plan_only = plan_only
+
+        self._containers, self._alone = containers, bool(containers and containers.alone)
+        moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
+        self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        if containers:
+            self._to = {tree: standby.node for tree, standby in containers.into.items()}
+        self._nodes = [*job.nodes, *self._to.values()]
+        self._before = participant_names(job.nodes)
+        """By tree number: the name of the participant that acts for the tree on the node where it runs before
+        the migration.
+        """
+        after = participant_names([self._to.get(tree, node) for tree, node in enumerate(job.nodes)])
+        self._after = [after[tree] if tree in self._to else name for tree, name in enumerate(self._before)]
+        self._decider = self._to[min(self._to)]
+        self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
+        facts = executor.connect(job.id, self._nodes)
+        if request.gpu or containers:
+            executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
+        executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
+        self._rerouting = (
+            containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
+        )
+        for tree in self._rerouting.known_at_destinations:
+            if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
+                self._rerouting.keep_ports(tree, listeners)
+        self._ports_of_others = executor.ports_of_others(
+            job.id,
+            self._rerouting.kept_ports({}),
+            [node for node in self._to.values() if node not in job.nodes],
+        )
+        report.operation = executor.op.id if executor.op else None
+        participants = [*self._before, *(self._after[tree] for tree in self._to)]
+        self._paths: dict[int, dict[str, str]] = {}
+        node_requests = self._node_requests(facts)
+        self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
+        barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
+        limits = deadlines.migration_phases(executor.settings.pause_limit)
+        if request.gpu:
+            limits |= dict.fromkeys((Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD), limits[Phase.STOP])
+            limits |= dict.fromkeys((Phase.GO, Phase.UP), deadlines.GPU)  # there is no way back by then
+        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
+        self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done, rounds)
+        self._done = self._driver.result
+        self._findings: list[Finding] = []
+        self._unchecked: list[str] = []
+
+    def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
+        decider = DecidingNode(
+            self._decider, self._executor.cluster.address(self._decider), secrets.token_hex(32)
+        )
+        node_request = partial(
+            NodeMigrationRequest,
+            self._job.id,
+            decider=decider,
+            plan_only=self._plan_only,
+            nccl=self._executor.settings.nccl_timeout if self._request.gpu else None,
+            containers=bool(self._containers),
+        )
+        node_requests = [node_request(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
+        for tree in self._to:
+            source = self._job.nodes[tree]
+            paths = _link_paths(source, facts[source], facts[self._to[tree]], self._request.interfaces)
+            host, *more = paths
+            self._paths[tree] = {other: paths[other] for other in more}
+            node_requests[tree] = node_request(
+                tree,
+                MigrationRole.SOURCE,
+                link_host=host,
+                more_link_hosts=tuple(more),
+                link_key=secrets.token_bytes(32),
+            )
+            node_requests.append(
+                replace(
+                    node_requests[tree],
+                    role=MigrationRole.DESTINATION,
+                    decides=tree == min(self._to),
+                    trust=self._executor.settings.trust,
+                    addresses=self._rerouting.address_tables(tree),
+                )
+            )
+        return node_requests
+
+    def run(self, attempt: Attempt) -> None:
+        attempt.conducted = self._done
+        try:
+            self._driver.run(self._before_phase)
+        except Exception as error:
+            self._done.raised = error
+        defer_signals()
+        gpu, applied = self._request.gpu, False
+        try:
+            settled = self._commit.conclude(
+                self._done.barrier,
+                committed=self._is_committed,
+                patience=deadlines.GPU if gpu else deadlines.GO,
+            )
+            applied = settled is None or not settled.waiting
+            if self._done.barrier.outcome is BarrierOutcome.DONE:
+                self._transport.finish(durable=True)
+        except OSError as error:
+            raise MigrationUnrecordedError(job=self._job.id, why=error) from error
+        finally:
+            # Prepared participants wait for the outcome, and may outlast us.
+            hurry = self._commit.is_open and not (gpu and applied)  # ranks still have to come up
+            self._done.silent = self._driver.wait_for_participants(
+                deadlines.NETWORK if hurry else deadlines.undo_limit(gpu=gpu)
+            )
+            self._update_report()
+        job = self._conclude_record(settled)
+        if unrecorded := self._commit.unrecorded:
+            fix = f"`cw-snapshot settle {job.id}`, or any other command about the job, will do it"
+            self._report.notes.append(f"the outcome is not recorded yet; {fix}. {unrecorded.message}")
+        if settled is not None:
+            self._report.notes += refuse_if_waiting(job, settled)
+        if settled is not None and settled.verdict is MigrationOutcome.WENT:
+            if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
+                evidence = [line for error in lost for line in (error.message, *error.evidence)]
+                raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
+            self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
+        elif self._done.barrier.outcome is not BarrierOutcome.DONE:
+            if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
+                state, why = "was not migrated", self._done.barrier.why
+                raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
+            aborted = failures.migration_error(self._done)
+            if gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
+                self._refuse_if_ranks_lost(job)
+            raise aborted from self._done.raised
+        if self._plan_only:
+            self._report.findings += self._too_slow()
+            return
+        if gpu:
+            self._confirm_ranks(job)
+        self._refuse_if_lost(job)
+
+    def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
+        cut, plans = self._done.results(migration_messages.CUT), self._of_sources(migration_messages.PLAN)
+        ranks = {tree: cut.get(self._before[tree], {}).get("ranks", 0) for tree in trees}
+        most_bytes = max(plan["gpu_bytes"] for plan in plans.values())
+        limit = deadlines.nccl_resumed(deadlines.nccl_up(self._executor.settings.nccl_timeout, most_bytes))
+        return await_ranks(job, ranks, self._executor.cluster, limit, alone=self._alone)
+
+    def _confirm_ranks(self, job: ClusterJob) -> None:
+        """After the commit, raise unless all communicators are up. Agents answer for the trees whose worker
+        has not said so.
+        """
+        answers = self._done.results(migration_messages.findings_of(Phase.UP))
+        up = {
+            name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
+        }
+        found = self._await_ranks(job, [tree for tree, name in enumerate(self._after) if name not in up])
+        nodes, evidence = ",".join(job.nodes), [*found.lost.values(), *found.unknown.values()]
+        if found.lost:
+            raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
+        if unknown := ", ".join(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
+            raise MigratedRanksUnknownError(job=job.id, unknown=unknown, nodes=nodes, evidence=evidence)
+
+    def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
+        """After an abort, raise if a tree whose worker has died did not get its communicators back."""
+        trees = [tree for tree, name in enumerate(self._before) if name in self._done.silent]
+        if Phase.CUT in self._done.by_phase and (lost := self._await_ranks(job, trees).lost):
+            nodes = ", ".join(dict.fromkeys(job.nodes[tree] for tree in lost))
+            evidence = [*lost.values(), *self._done.barrier.why]
+            raise MigratedTreeLostError(job=job.id, state="was not migrated", nodes=nodes, evidence=evidence)
+
+    def _conclude_record(self, settled: SettledMigration | None) -> ClusterJob:
+        """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""
+        went = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
+        if self._containers and not self._plan_only and not (settled and settled.waiting):
+            self._containers.settle_hosts(committed=went)
+        if self._alone:
+            return self._job_after(self._sockets) if went else self._job
+        return self._commit.job_after(settled) or self._executor.job(self._job.id)
+
+    def _job_after(self, sockets: Mapping[int, list[SocketJson]]) -> ClusterJob:
+        after = self._rerouting.job_after(sockets)
+        return self._containers.job_after(after) if self._containers else after
+
+    @property
+    def _is_committed(self) -> bool:
+        """Whether the destination that records the migration's outcome has confirmed the commit."""
+        return self._after[min(self._to)] in self._done.by_phase.get(Phase.WENT, {})
+
+    def _of_sources(self, key: PhaseKey[ResultT]) -> dict[int, ResultT]:
+        return {tree: self._done.results(key)[self._before[tree]] for tree in self._to}
+
+    def _before_phase(self, phase: Phase) -> None:
+        """Check the results so far, and prepare the inputs of the phase that is about to be sent."""
+        self._executor.before_phase(phase)
+        if phase is Phase.AHEAD:
+            planned = self._of_sources(migration_messages.PLAN)
+            sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
+            self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
+            if self._containers:
+                stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
+                self._findings += stopped
+            what, fix = (
+                "the job's connections would be mixed up with another program's",
+                "choose another node",
+            )
+            self._findings += [
+                Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
+            ]
+            self._findings += self._containers.warnings if self._containers else []
+            self._update_report()
+            if bad := remaining_refusals(self._report.findings, force=self._request.force):
+                raise MigrationRefusedError(bad)
+            self._executor.stage("measure" if self._plan_only else "ahead")
+            held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
+            if any(held):
+                self._executor.refuse_old_agents(self._nodes, job_leases.PROTOCOL)
+            parts = {
+                t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
+                for t in planned
+            }
+            arriving = {
+                t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t], "paths": self._paths[t]})
+                for t, plan in planned.items()
+            }
+            self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})
+        elif phase is (Phase.CUT if self._request.gpu else Phase.OPEN):
+            self._update_report()
+            if bad := remaining_refusals(self._too_slow(), force=self._request.force):
+                raise MigrationRefusedError(bad)
+            if self._executor.store.cluster.shared:
+                plans = self._of_sources(migration_messages.PLAN)
+                self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
+            if self._containers:
+                self._containers.add_hosts()
+            self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
+            self._executor.stage("pause")
+            if self._request.gpu:
+                sizes = (plan["gpu_bytes"] for plan in self._of_sources(migration_messages.PLAN).values())
+                cut = CutInput(most_gpu_bytes=max(sizes))
+                self._transport.attach_inputs(dict.fromkeys(self._done.barrier.nodes, cut))
+        elif phase is Phase.OPEN:
+            self._executor.check_holds()  # the GPUs have taken a while
+        elif phase is Phase.REBUILD:
+            ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
+            # The plan has seen only the connections of its own moment.
+            late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
+            if late and not self._request.force:
+                raise connections.LateOutsideConnectionError(evidence=late)
+            routes = partial(self._rerouting.routes, sockets=self._sockets)
+            changes = {name: routes(tree) for tree, name in enumerate(self._after)}
+            inputs: dict[str, RebuildInput] = {
+                name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
+                for name, own in changes.items()
+            }
+            leaving: dict[str, ContainerInput] = {}
+            if self._containers:
+                inputs[self._after[0]]["container"] = self._containers.first_part(
+                    self._job_after(self._sockets)
+                )
+                leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
+            self._transport.attach_inputs({**inputs, **leaving})
+        elif phase is Phase.YIELD:
+            defer_signals()  # finishing is now quicker than going back
+            self._commit.prepare(self._opened(self._sockets))
+        elif phase is Phase.COMPLETE:
+            self._commit.record_commit()
+
+    def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
+        """Return the record of this migration, for migrating trees with these sockets."""
+        assert self._report.operation is not None
+        after, nodes = asdict(self._job_after(sockets)), list(dict.fromkeys(self._nodes))
+        return OpenMigration(
+            self._report.operation, self._job.id, self._decider, nodes, after, alone=self._alone
+        )
+
+    @property
+    def _sockets(self) -> dict[int, list[SocketJson]]:
+        return {
+            tree: facts["sockets"] for tree, facts in self._of_sources(migration_messages.SKELETON).items()
+        }
+
+    def _too_slow(self) -> list[Finding]:
+        predicted, allowed = (
+            self._report.predicted_pause_seconds,
+            self._executor.settings.pause_limit.total_seconds(),
+        )
+        if predicted is None or predicted <= allowed:
+            return []
+        what = f"the pause would be about {predicted:.1f} s; --max-pause allows {allowed:g} s"
+        evidence = "; ".join(
+            f"tree {t['tree']}: {t['changing_bytes'] >> 20} MiB change, "
+            f"link {t['link_bytes_per_second'] >> 20} MiB/s"
+            for t in self._report.trees
+        )
+        if self._request.gpu:
+            evidence += f"; {self._report.predicted_parts_text}"
+        fix = "raise --max-pause, or use a faster link with --interface"
+        return [Finding("pause-too-long", Severity.REFUSAL, what, evidence, fix)]
+
+    def _update_report(self) -> None:
+        """Copy what the participants have reported so far, such as findings and phase times, into the
+        migration's report.
+        """
+        done, report = self._done, self._report
+        report.phase_seconds = done.durations
+        results = [
+            one
+            for phase in done.by_phase
+            for one in done.results(migration_messages.findings_of(phase)).items()
+        ]
+        found = [(name, Finding.from_json(f)) for name, result in results for f in result["findings"]]
+        report.findings = self._findings + [
+            f.at(participant)
+            for participant, f in found
+            if f.code != TCP_OUTSIDE  # a tree alone can't tell; rerouting can
+        ]
+        report.notes = [f"{name}: {note}" for name, result in results for note in result.get("notes", [])]
+        report.notes += self._unchecked
+        last = migration_messages.UP if self._request.gpu else migration_messages.GO
+        if len(resumed := done.results(last)) == len(self._nodes):
+            report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
+        report.trees = [self._tree_report(tree) for tree in self._to]
+        measured = done.results(migration_messages.PRE_COPY).values()
+        report.gpu_pauses = [figures["gpu_pause"] for figures in measured if "gpu_pause" in figures]
+
+    def _tree_report(self, tree: int) -> dict[str, Any]:
+        done, source = self._done, self._before[tree]
+        figures: TreeFigures = {}
+        if plan := done.results(migration_messages.PLAN).get(source):
+            figures = {"bytes": plan["outline"]["bytes"], "processes": plan["processes"]}
+        figures |= done.results(migration_messages.PRE_COPY).get(source, {})
+        for name in (source, self._after[tree]):
+            figures |= done.results(migration_messages.COMPLETE).get(name, {})
+        return {
+            "tree": tree,
+            "from": self._job.nodes[tree],
+            "to": self._to[tree],
+            "addresses": dict(self._rerouting.address_tables(tree).own),
+            **{key: figures[key] for key in TREE_FIELDS if key in figures},
+        }
+
+    def _refuse_if_lost(self, job: ClusterJob) -> None:
+        lost = (
+            self._containers.lost_nodes(job)
+            if self._containers and self._alone
+            else [
+                job.nodes[tree]
+                for tree, facts in tree_states(job, self._executor.cluster).items()
+                if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
+            ]
+        )
+        if lost:
+            raise MigratedTreeLostError(
+                job=job.id, state="was migrated", nodes=", ".join(dict.fromkeys(lost))
+            )

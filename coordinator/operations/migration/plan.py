@@ -1,0 +1,154 @@
+"""A migration's request, and its report with the predicted pause."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, get_args
+
+from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.errors import UsageError
+from cw_snapshot.snapshot.findings import Finding
+
+_FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
+"""The fixed part of a migration's predicted pause, and the part for each process. They are rough estimates
+for criu's dump and restore and the phases' round trips, not fitted to measurements.
+"""
+_Summed = Literal[
+    "bytes", "changing_bytes", "ahead_bytes", "changed_bytes", "wire_bytes", "adopted_bytes", "poured_bytes"
+]
+_Figure = Literal[
+    _Summed, "gpu_bytes", "processes", "link_bytes_per_second", "ahead_pause_seconds", "to_gpus_seconds"
+]
+_SUMS: tuple[_Summed, ...] = get_args(_Summed)
+TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
+"""The names of a migrating tree's measurements (`TreeFigures`), in the report's order. They are literals so
+that mypy checks their use.
+"""
+_PARTS = {
+    "nccl": "NCCL down and up",
+    "gpus": "GPU memory to the host and back",
+    "criu": "criu",
+    "link": "the link",
+}
+"""The parts of a predicted pause, with their names for the user."""
+_UNCHECKED = "files that the job writes, which are compared in the pause, and those that it opens later"
+_UNCHECKED_WITH_GPUS = (
+    "whether the destination's driver accepts the GPU state; if not, the job goes on where it was",
+    "whether NCCL connects from the new nodes; if not, the job is lost, so keep a recent snapshot",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationRequest:
+    """The options of `cw-snapshot migrate`."""
+
+    job: str
+    sources: Sequence[str]
+    destinations: Sequence[str] = ()
+    """The node to migrate to for each source node, in the same order; empty until `evacuate` has
+    chosen spares.
+    """
+    interfaces: Sequence[str] = ()
+    """The network interfaces over which the source nodes send the pages; empty for all that a source shares
+    with its destination, except those for management.
+    """
+    force: bool = False
+    gpu: bool = False
+    """The job may use GPUs and NCCL. Without this, a job that does is refused."""
+    resets_idle: bool = False
+    """Idle connections to processes outside the job may be reset, as the alternative, a restart, would."""
+
+    def check(self, job: ClusterJob) -> None:
+        """Check the sources and destinations against the job's nodes.
+
+        :raises UsageError: the nodes don't fit the job.
+        """
+        nodes = ", ".join(dict.fromkeys(job.nodes))
+        if strangers := [node for node in self.sources if node not in job.nodes]:
+            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {', '.join(strangers)}")
+        if self.destinations and len(self.destinations) != len(self.sources):
+            raise UsageError(what="--to needs one node for each node of --from, in the same order")
+        unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
+        if taken := [node for node in self.destinations if node in unfit]:
+            raise UsageError(what=f"job {job.id} already runs on {', '.join(taken)}; --to needs other nodes")
+
+
+@dataclass(slots=True)
+class MigrationReport:
+    """The result of a migration or its dry run, as far as it got."""
+
+    job: str
+    operation: str | None = None
+    trees: list[dict[str, Any]] = field(default_factory=list)
+    """The nodes and measurements of each migrating tree."""
+    findings: list[Finding] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    pause_seconds: float | None = None
+    phase_seconds: Mapping[str, float] = field(default_factory=dict)
+    snapshot: str | None = None
+    """The snapshot from which the job was restarted, if it could not be migrated live."""
+    retries: list[dict[str, str]] = field(default_factory=list)
+    """The error that ended each earlier, failed attempt at this migration."""
+    gpu_pauses: list[GpuPauseFigures] = field(default_factory=list)
+    """With GPUs, what each source predicts."""
+
+    @property
+    def predicted_parts(self) -> dict[str, float]:
+        """The seconds of each part of the predicted pause. All trees wait for the slowest in each.
+
+        Trees of one node measure their network rate at the same time, so each one's rate already allows for
+        sharing the link.
+        """
+        if not (trees := [t for t in self.trees if "changing_bytes" in t]):
+            return {}
+        parts = {
+            name: max(one["seconds"].get(name, 0.0) for one in self.gpu_pauses)
+            for name in (_PARTS if self.gpu_pauses else ())
+        }
+        fixed = _FIXED_SECONDS + _PROCESS_SECONDS * max(t["processes"] for t in trees)
+        parts["criu"] = max(parts.get("criu", 0.0), fixed)
+        parts["link"] = max(t["changing_bytes"] / t["link_bytes_per_second"] for t in trees)
+        return {name: round(seconds, 3) for name, seconds in parts.items()}
+
+    @property
+    def predicted_parts_text(self) -> str:
+        return ", ".join(f"{_PARTS[name]} {seconds:.1f} s" for name, seconds in self.predicted_parts.items())
+
+    @property
+    def predicted_pause_seconds(self) -> float | None:
+        return round(sum(parts.values()), 3) if (parts := self.predicted_parts) else None
+
+    @property
+    def unchecked(self) -> list[str]:
+        """What nothing before the pause could check or measure."""
+        assumed = {name for one in self.gpu_pauses for name in one["assumed"]}
+        return [
+            _UNCHECKED,
+            *(_UNCHECKED_WITH_GPUS if self.gpu_pauses else ()),
+            *(
+                f"the time for {text} is assumed; a take of the job would measure it"
+                for name, text in _PARTS.items()
+                if name in assumed
+            ),
+        ]
+
+    def to_json(self) -> dict[str, Any]:
+        known = [key for key in _SUMS if self.trees and all(key in tree for tree in self.trees)]
+        return {
+            "job": self.job,
+            "operation": self.operation,
+            "restarted": self.snapshot is not None,
+            "snapshot": self.snapshot,
+            "trees": self.trees,
+            "predicted_pause_seconds": self.predicted_pause_seconds,
+            "predicted_parts_seconds": self.predicted_parts,
+            "unchecked": self.unchecked,
+            "pause_seconds": self.pause_seconds,
+            **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
+            "phase_seconds": dict(self.phase_seconds),
+            "findings": [finding.to_json() for finding in self.findings],
+            "retries": self.retries,
+            "notes": self.notes,
+        }

@@ -1,0 +1,311 @@
+"""Migrates the ranks of pods into new pods that their Job makes. See docs/internals/pods.md.
+
+The command holds the job's restart lock from before its first change in Kubernetes until after its last. So
+whoever gets that lock may finish or undo what is marked there.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.interrupted_migration import settle
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.signals import defer_signals, interruptible
+from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
+from cw_snapshot.coordinator.operations.migration.migrate import migrate
+from cw_snapshot.coordinator.operations.migration.plan import MigrationReport, MigrationRequest
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
+from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_checks import missing_rights, pod_refusals
+from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import (
+    MIGRATING,
+    POD_LABEL,
+    has_ended,
+    namespace_of,
+    pod_path,
+    why_waiting,
+)
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.state.jobs.local import InvalidNameError
+from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.state.store.opening import kubernetes_api
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.snapshot.findings import refusal
+
+
+class NoNewPodError(CwError):
+    """No new pod of job {job} was ready for its ranks within {seconds:g} s. The job runs on where it was.
+
+    Fix: free a node, or keep one warm (deploy/kubernetes/examples/spare.yaml). If pods start slowly, raise
+    the setting spare_timeout.
+    """
+
+    code = "no-new-pod"
+    exit_code = ExitCode.REFUSED
+
+
+def migrate_pods(
+    request: MigrationRequest,
+    job: ClusterJob,
+    site: ClusterExecutor,
+    progress: ProgressSink,
+    *,
+    drain: str | None,
+    plan_only: bool,
+) -> MigrationReport:
+    """Migrate the job's pods on the source nodes, and report the outcome as Events.
+
+    :param drain: the reason to leave the source nodes cordoned afterwards.
+    :raises CwError: with the exit codes of :func:`migrate`.
+    """
+    if request.destinations:
+        raise UsageError(what=f"job {job.id} runs in pods, and Kubernetes places the new ones; omit --to")
+    if (api := kubernetes_api(site.settings)) is None:
+        what, fix = "pods migrate only with the cluster's store in Kubernetes", "apply the current manifests"
+        raise MigrationRefusedError([refusal("pod-store", what, "", fix)])
+    if len(job.nodes) == 1:  # no record would tell a runner where its tree is
+        what, fix = "only a job of several pods can migrate", "delete its pod: the next one continues"
+        raise MigrationRefusedError([refusal("pod-alone", what, "", fix)])
+    migration = _PodMigration(api, request, job, site)
+    if plan_only:
+        return migration.plan()
+    with site.store.cluster.restart_lock(job.id), interruptible():
+        try:
+            return migration.run(progress, drain)
+        except CwError as error:
+            refused = error.exit_code in (ExitCode.REFUSED, ExitCode.USAGE)
+            reason = EventReason.MIGRATION_REFUSED if refused else EventReason.MIGRATION_FAILED
+            migration.report(migration.old_pods.values(), reason, " ".join([error.message, *error.evidence]))
+            raise
+
+
+class _PodMigration:
+    def __init__(
+        self, api: KubernetesApi, request: MigrationRequest, job: ClusterJob, site: ClusterExecutor
+    ) -> None:
+        self._api, self._request, self._job, self._site = api, request, job, site
+        self._jobs, self._namespace = site.store.cluster, namespace_of(job.owner)
+        self.old_pods: dict[int, str] = {}
+        """The name of each migrating tree's pod."""
+
+    def report(self, pods: Iterable[str], reason: EventReason, text: str) -> None:
+        for pod in pods:
+            post_event(self._api, self._namespace, pod, reason, text)
+
+    def plan(self) -> MigrationReport:
+        self._require_rights()
+        self._checked_pods()
+        pods = ", ".join(self.old_pods.values())
+        note = f"Kubernetes would replace {pods}. Without the new pods, the job itself is not checked"
+        return MigrationReport(self._job.id, notes=[note])
+
+    def run(self, progress: ProgressSink, drain: str | None) -> MigrationReport:
+        job, site = self._job, self._site
+        self._require_rights()
+        settle_pods(self._api, self._jobs, job.id, site.cluster)
+        pods = self._checked_pods()
+        try:
+            for node in self._request.sources:
+                pod_release.taint(self._api, node, job.id)
+            released = [ReleasedPod.release(self._api, pod, job.id, tree) for tree, pod in pods.items()]
+            progress.phase("waiting for the new pods")
+            report, new = self._migrate(released, progress)
+        except BaseException as error:
+            defer_signals()
+            if (left := self._conclude(None)) and isinstance(error, CwError):
+                error.evidence = [*error.evidence, *left]
+            raise
+        defer_signals()
+        for old in released:
+            paused = (
+                "" if report.pause_seconds is None else f"; the job paused for {report.pause_seconds:.2f} s"
+            )
+            route = f"from pod {old.name} on {old.node} to pod {_place(new[old.tree])}"
+            names = old.name, new[old.tree]["metadata"]["name"]
+            self.report(names, EventReason.MIGRATED, f"Rank {old.tree} of {job.id} has moved {route}{paused}")
+            report.notes.append(f"tree {old.tree} is now in pod {names[1]}")
+        report.notes += self._conclude(drain)
+        return report
+
+    def _require_rights(self) -> None:
+        if found := missing_rights(self._api, self._namespace):
+            raise MigrationRefusedError(found)
+
+    def _checked_pods(self) -> dict[int, Any]:
+        """Return the core/v1 Pod of each migrating tree, as the tree's agent names it.
+
+        :raises MigrationRefusedError: one can't be migrated. --force does not override that.
+        """
+        job, sources = self._job, self._request.sources
+        with self._site.cluster.connect(sources) as clients:
+            questions = {node: (client, topics.JobQuestion(job=job.id)) for node, client in clients.items()}
+            answers = answers_of(ask_each(topics.TREES, questions, only_reads=True))
+        pods, found = {}, []
+        for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in sources):
+            state = next((one for one in answers[node]["trees"] if one["tree"] == tree), None)
+            if state is None or state["state"] != "running":
+                raise JobNotRunningError(job=job.id, state=f"has no running tree {tree} on {node}")
+            if not (name := answers[node].get("pods", {}).get(str(tree))):
+                found.append(
+                    refusal("pod-unknown", "the agent is too old to migrate pods", node, "upgrade it")
+                )
+            elif pod := self._api.get(pod_path(self._namespace, name), dict, cached=False):
+                pods[tree], self.old_pods[tree] = pod, name
+                found += pod_refusals(self._api, pod)
+            else:
+                found.append(refusal("pod-deleted", "the pod was deleted", name, "wait for the next one"))
+        if found:
+            raise MigrationRefusedError(found)
+        return pods
+
+    def _migrate(
+        self, released: Sequence[ReleasedPod], progress: ProgressSink
+    ) -> tuple[MigrationReport, dict[int, Any]]:
+        """Wait for the new pods, and migrate into them. Return the report, and the new pod of each tree.
+
+        The job is not locked while we wait, so that an eviction can still save it.
+        """
+        settings, begun = self._site.settings, time.monotonic()
+        assert settings.cluster is not None
+        while True:
+            cluster = Cluster.load(settings.cluster)  # an autoscaler may add the node
+            found = {old.tree: self._new_pod(old, cluster) for old in released}
+            waiting = [f"rank {tree}: {why}" for tree, why in found.items() if isinstance(why, str)]
+            if not waiting:
+                nodes = [*self._job.nodes, *(pod["spec"]["nodeName"] for pod in found.values())]
+                site = ClusterExecutor(self._site.store, settings, nodes, cluster)
+                try:
+                    return migrate(self._request, site, progress), found
+                except BusyError:  # a cordon may have triggered a take too
+                    if time.monotonic() - begun > settings.spare_timeout.total_seconds():
+                        raise
+            elif time.monotonic() - begun > (seconds := settings.spare_timeout.total_seconds()):
+                raise NoNewPodError(job=self._job.id, seconds=seconds, evidence=waiting)
+            time.sleep(deadlines.container_poll_seconds(time.monotonic() - begun))
+
+    def _new_pod(self, old: ReleasedPod, cluster: Cluster) -> Any:
+        """Return the pod whose standby waits for a tree, or a string that says why there is none yet.
+
+        :raises MigrationAbortedError: the old pod or a new one has ended.
+        """
+        now = self._api.get(pod_path(old.namespace, old.name), dict, cached=False)
+        if now is None or has_ended(now):
+            fix = "none; if its standby has --on-signal TERM, it saves the job for the next pods."
+            raise MigrationAbortedError(cause=f"pod {old.name} was deleted or has ended", fix=fix)
+        alive = [
+            pod for pod in old.successors() if not has_ended(pod) and pod["metadata"]["name"] != old.name
+        ]
+        if not alive:
+            return "the Job has made no pod; `kubectl describe job` says why"
+        name, node = alive[-1]["metadata"]["name"], alive[-1]["spec"].get("nodeName")
+        if why := why_waiting(alive[-1]):
+            return f"pod {name}: {why}"
+        try:
+            with cluster.connect([node]) as clients:
+                waiting = [Standby.from_json(json.loads(s)) for s in clients[node].describe(old.job).standbys]
+        except CwError as error:
+            return f"pod {name}: {error.message}"
+        if any(standby.target.labels.get(POD_LABEL) == name for standby in waiting):
+            return alive[-1]
+        return f"pod {name}: its cw-standby does not wait for the job; see its log"
+
+    def _conclude(self, drain: str | None) -> list[str]:
+        """Put the pods and nodes in order, whatever the outcome. Return a note if something is left."""
+        try:
+            for node in self._request.sources if drain else ():
+                pod_release.cordon(self._api, node, str(drain))
+            settle_pods(self._api, self._jobs, self._job.id, self._site.cluster)
+        except CwError as error:
+            fix = "the policy runner, or the job's next migration, will see to it"
+            return [f"a pod may still be outside its Job, or a node tainted; {fix}. {error.message}"]
+        return []
+
+
+def _place(pod: Any) -> str:
+    return f"{pod['metadata']['name']} on {pod['spec']['nodeName']}"
+
+
+def _namespace_of_job(jobs: ClusterJobStore, job_id: str) -> str:
+    """Return the namespace of a job, by the store itself; "" if there is no such job in pods."""
+    try:
+        jobs.require_store(job_id)
+    except InvalidNameError:
+        return ""
+    return namespace_of(job.owner) if (job := jobs.find(job_id)) else ""
+
+
+def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster: Cluster) -> dict[str, bool]:
+    """Finish or undo what a migration of a job has changed in Kubernetes: remove its taints, delete the pods
+    whose trees have left, and return the others to their Job. The caller holds the job's restart lock.
+
+    :return: by the name of each such pod, whether its tree has left.
+    :raises MigrationUndecidedError: nobody knows yet where the trees are. The pods stay as they are.
+    """
+    for node, owner in pod_release.tainted_nodes(api):
+        if owner == job_id:
+            pod_release.untaint(api, node, job_id)
+    pods = [pod for pod in ReleasedPod.find(api, _namespace_of_job(jobs, job_id)) if pod.job == job_id]
+    unsure: Sequence[str] = ()
+    if pods and jobs.open_migration(job_id):
+        with jobs.lock(job_id):
+            if migration := jobs.open_migration(job_id):
+                unsure = settle(jobs, migration, cluster).waiting
+    jobs.require_store(job_id)
+    nodes, outcomes = dict(enumerate(job.nodes if (job := jobs.find(job_id)) else ())), {}
+    for pod in pods:
+        left = nodes.get(pod.tree, pod.node) != pod.node
+        if left and pod.node in unsure:  # a standby that still has its tree would have the whole job stopped
+            continue
+        (pod.delete if left else pod.put_back)()
+        outcomes[pod.name] = left
+    return outcomes
+
+
+def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str], None]) -> None:
+    """Call :func:`settle_pods` for each job that has marks, and whose `migrate` command has died.
+
+    A pod's owner can forge its mark. So one that names no job of the pod's own namespace is only removed, and
+    makes us lock nothing.
+    """
+    jobs, marked = ClusterJobStore.of(settings), {job for _, job in pod_release.tainted_nodes(api)}
+    assert settings.cluster is not None
+    for found in ReleasedPod.find(api):
+        try:
+            if _namespace_of_job(jobs, found.job) == found.namespace:
+                marked.add(found.job)
+            else:
+                found.put_back()
+                log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} named no job there; removed")
+        except CwError as error:
+            log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} is not settled: {error.message}")
+    for job_id in sorted(marked):
+        try:
+            if jobs.is_changing(job_id):
+                continue
+            with jobs.restart_lock(job_id):
+                outcomes = settle_pods(api, jobs, job_id, Cluster.load(settings.cluster))
+                namespace = _namespace_of_job(jobs, job_id)
+        except BusyError:
+            continue
+        except CwError as error:
+            log(f"{job_id}: an interrupted migration of its pods is not settled: {error.message}")
+            continue
+        for pod, left in outcomes.items():
+            what = "its ranks have moved, and it was deleted" if left else "it keeps its ranks, in its Job"
+            text = f"the command that migrated pod {pod} has died; {what}"
+            log(f"{job_id}: {text}")
+            reason = EventReason.MIGRATED if left else EventReason.MIGRATION_FAILED
+            post_event(api, namespace, pod, reason, text.capitalize())

@@ -1,0 +1,53 @@
+"""Ask the agents whether a job's NCCL communicators are up, where no worker of a migration has said so."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.topics import RANKS, RanksQuestion
+from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
+
+
+@dataclass(slots=True)
+class UnconfirmedRanks:
+    """The trees whose communicators are not known to be up, by number, each with its evidence."""
+
+    lost: dict[int, str] = field(default_factory=dict)
+    unknown: dict[int, str] = field(default_factory=dict)
+
+
+def await_ranks(
+    job: ClusterJob, ranks: Mapping[int, int], cluster: Cluster, limit: timedelta, *, alone: bool
+) -> UnconfirmedRanks:
+    """Wait until these trees have their communicators, one has lost them, or `limit` has passed. A tree whose
+    agent does not answer is not waited for.
+
+    :param ranks: for each tree to ask about, how many ranks it had before the migration.
+    :param alone: the job has one container.
+    """
+    found, waiting, deadline = UnconfirmedRanks(), dict(ranks), time.monotonic() + limit.total_seconds()
+    with cluster.connect([job.nodes[tree] for tree in ranks]) as clients:
+        while waiting and not found.lost:
+            questions = {
+                tree: (clients[job.nodes[tree]], RanksQuestion(job=job.id, tree=tree, ranks=n, alone=alone))
+                for tree, n in waiting.items()
+            }
+            for tree, answer in ask_each(RANKS, questions, only_reads=True).items():
+                where = f"tree {tree} on {job.nodes[tree]}"
+                if isinstance(answer, CwError):
+                    found.unknown[tree] = f"{where}: {answer.message}"
+                elif answer["state"] == "waiting" and time.monotonic() < deadline:
+                    continue
+                elif answer["state"] != "up":
+                    kind = found.lost if answer["state"] == "lost" else found.unknown
+                    kind[tree] = f"{where}: {'; '.join(answer['evidence'])}"
+                del waiting[tree]
+            if waiting:
+                time.sleep(deadlines.OUTCOME_RETRY.total_seconds())
+    return found

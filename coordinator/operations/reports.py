@@ -1,0 +1,216 @@
+"""The results of takes and restores.
+
+Each result's JSON has fields that are always there, and others that depend on whether the job is on one
+machine or in a cluster (docs/reference/json.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
+from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TakenTree, TreeReportJson
+from cw_snapshot.snapshot.findings import Finding, Severity
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+
+
+@dataclass(slots=True)
+class TakePlan:
+    """The result of `take --plan`: each tree's preflight findings, and the predicted pause and size of its
+    take.
+    """
+
+    job: str
+    nodes: dict[str, TreeReportJson] = field(default_factory=dict)
+    """Each tree's plan, in the JSON form that `take --plan` prints on one machine. The key is the node, with
+    the tree's number if a node has several.
+    """
+    local: TreeTakeReport | None = None
+    """The detailed predictions for the job's only tree, if the dry run ran in this process; None for a job on
+    a cluster.
+    """
+
+    @property
+    def pause_seconds(self) -> float:
+        """The job's predicted pause: the longest of any tree, because all trees stay paused until the slowest
+        has made its shadows.
+        """
+        return max(float(predicted["pause_seconds"]) for predicted in self._predictions)
+
+    @property
+    def durable_seconds(self) -> float:
+        return max(float(predicted["durable_seconds"]) for predicted in self._predictions)
+
+    @property
+    def _predictions(self) -> list[PredictionJson]:
+        return [node["predicted"] for node in self.nodes.values() if node["predicted"]]
+
+    def findings(self, participant: str) -> list[Finding]:
+        return [Finding.from_json(finding) for finding in self.nodes[participant]["findings"]]
+
+    def refused(self, *, force: bool) -> bool:
+        """Return whether the take would be refused."""
+        return any(remaining_refusals(self.findings(participant), force=force) for participant in self.nodes)
+
+    def to_json(self) -> dict[str, Any]:
+        more = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
+        return {**self.local.to_json()} if self.local else {"job": self.job, "nodes": self.nodes, **more}
+
+
+@dataclass(slots=True)
+class TakeReport:
+    """The result of a take of a whole job: its snapshot id, timings and findings. If the take failed, what it
+    did not get to measure keeps its default value.
+    """
+
+    job: str
+    snapshot: str = ""
+    nodes: list[str] = field(default_factory=list)
+    pause_seconds: float | None = None
+    """The longest pause of any tree; None with `--stop`."""
+    paused_at: float | None = None
+    """When the participants were told to stop, in seconds since the epoch."""
+    node_times: dict[str, dict[str, float]] = field(default_factory=dict)
+    """Maps each participant to the times of the events in its pause: by event name, the seconds since its
+    tree was stopped.
+    """
+    node_facts: dict[str, TakenTree] = field(default_factory=dict)
+    phase_ends: dict[str, float] = field(default_factory=dict)
+    """Maps each phase's name to the seconds from the start of the take's first phase until all participants
+    had finished this one.
+    """
+    phase_durations: dict[str, float] = field(default_factory=dict)
+    durable_seconds: float = 0.0
+    recoverable_seconds: float | None = None
+    """Seconds until the snapshot was in the caches of two nodes; None if it was not cached."""
+    stopped_job: bool = False
+    retries: list[dict[str, str]] = field(default_factory=list)
+    """The error `code` and `message` of each earlier attempt at this take that failed and was repeated."""
+    notes: list[str] = field(default_factory=list)
+    local: TreeTakeReport | None = None
+    """The detailed report of the job's only tree, if the take ran in this process; None for a job on a
+    cluster.
+    """
+
+    @property
+    def findings(self) -> list[Finding]:
+        """The findings of all trees. For a job on a cluster, each finding's `evidence` text names the node
+        that it comes from.
+        """
+        if self.local:
+            return self.local.findings
+        return [
+            Finding.from_json(found).at(participant)
+            for participant, facts in self.node_facts.items()
+            for found in facts["findings"]
+        ]
+
+    @property
+    def processes(self) -> int:
+        return sum(facts["processes"] for facts in self.node_facts.values())
+
+    @property
+    def pages(self) -> dict[str, int]:
+        """How many bytes and chunks the take read, found to be zero or duplicate, and stored, summed over all
+        trees. The keys are the fields of `WriteStats`.
+        """
+        stats: list[Mapping[str, Any]] = [facts["stats"] for facts in self.node_facts.values()]
+        return {key: sum(one[key] for one in stats) for key in stats[0]} if stats else {}
+
+    def warn(self, code: str, text: str) -> None:
+        """Add a warning: to the findings for a job on this machine, and to the notes for a job in a
+        cluster.
+        """
+        if self.local:
+            self.local.findings.append(Finding(code, Severity.WARNING, text))
+        else:
+            self.notes.append(text)
+
+    def to_json(self) -> dict[str, Any]:
+        common = {
+            "job": self.job,
+            "snapshot": self.snapshot,
+            "retries": self.retries,
+            "notes": self.notes,
+            "phase_durations": self.phase_durations,
+        }
+        if self.local:
+            cached = {"recoverable_seconds": self.recoverable_seconds} if self.recoverable_seconds else {}
+            return {**self.local.to_json(), **common, **cached}
+        return common | {
+            "pause_seconds": self.pause_seconds,
+            "durable_seconds": self.durable_seconds,
+            "recoverable_seconds": self.recoverable_seconds,
+            "findings": [finding.to_json() for finding in self.findings],
+            "processes": self.processes,
+            "pages": self.pages,
+            "stopped_job": self.stopped_job,
+            "nodes": self.nodes,
+            "node_times": self.node_times,
+            "node_facts": self.node_facts,
+            "phase_seconds": self.phase_ends,
+        }
+
+
+@dataclass(slots=True)
+class RestoreReport:
+    """The result of a restore of a whole job: its new incarnation, nodes and timings. If the restore failed,
+    what it did not get to measure keeps its default value.
+    """
+
+    job: str
+    snapshot: str
+    in_cluster: bool
+    incarnation: int = 0
+    trees: list[dict[str, Any]] = field(default_factory=list)
+    """In a cluster: each tree's old and new node and addresses."""
+    node_facts: dict[str, RestoredTree] = field(default_factory=dict)
+    phase_ends: dict[str, float] = field(default_factory=dict)
+    phase_durations: dict[str, float] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    """Findings about what would make later takes fail on the job's new nodes or in its new containers, as
+    JSON for the job's record.
+    """
+
+    @property
+    def log_begin(self) -> int | None:
+        """The byte offset in the job's log at which the restored incarnation's output begins; None on a
+        cluster, where each tree has its own log.
+        """
+        return None if self.in_cluster else sum(facts["log_begin"] for facts in self.node_facts.values())
+
+    def to_json(self) -> dict[str, Any]:
+        common = {
+            "job": self.job,
+            "snapshot": self.snapshot,
+            "incarnation": self.incarnation,
+            "phase_durations": self.phase_durations,
+            "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in self.node_facts.values()),
+            "findings": [one for tree in self.node_facts.values() for one in tree.get("findings", ())],
+            "start_findings": self.start_findings,
+            "files": [one for tree in self.node_facts.values() for one in tree.get("files", ())],
+            "notes": self.notes,
+        }
+        if self.in_cluster:
+            return common | {
+                "trees": self.trees,
+                "node_facts": self.node_facts,
+                "phase_seconds": self.phase_ends,
+            }
+        tree = next(iter(self.node_facts.values()), RestoredTree())
+        seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
+        seconds.pop(Phase.COMPLETE, None)  # mostly cleaning up, which this field never counted
+        return common | {
+            "pid": tree.get("pid", 0),
+            "log": tree.get("log", ""),
+            "owner": tree.get("owner"),
+            "uids": tree.get("uids", []),
+            "phase_seconds": seconds,
+        }

@@ -1,0 +1,222 @@
+"""Reads and prints the YAML input file of `cw-snapshot goodput`, the simulator of GPU time lost to
+failures.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from difflib import get_close_matches
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.config.input_files import GOODPUT
+from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.config.strict_yaml import YamlError, key_lines, read_yaml
+from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES, PUBLISHED, GoodputInput, PublishedResult
+from cw_snapshot.coordinator.policy.goodput.models import MAX_FAILURES, Fleet
+from cw_snapshot.errors import CwError, ExitCode
+
+_LONGEST = timedelta(days=365_000)
+
+
+class GoodputInputsError(CwError):
+    """The goodput inputs in {path} can't be used.
+
+    Fix: correct the listed errors. `cw-snapshot goodput --print-inputs` prints a file to
+    start from; it is not a policy file.
+    """
+
+    code = "goodput-inputs"
+    exit_code = ExitCode.USAGE
+
+
+def _count(text: str, least: int = 1, most: int = 10_000_000) -> int:
+    if not re.fullmatch(r"\d{1,10}", text) or not least <= int(text) <= most:
+        raise ValueError(f"{text!r} is not a whole number from {least} to {most}")
+    return int(text)
+
+
+def _price(text: str) -> float:
+    if not re.fullmatch(r"\d{1,9}(\.\d+)?", text):
+        raise ValueError(f"{text!r} is not a number such as 2.50")
+    return float(text)
+
+
+def _share(text: str) -> float:
+    if not re.fullmatch(r"(100(\.0+)?|\d\d?(\.\d+)?) ?%", text):
+        raise ValueError(f"{text!r} is not a share from 0% to 100%")
+    return float(text[:-1]) / 100
+
+
+def _seconds(text: str, least: int = 0) -> float:
+    if (seconds := parse_duration(text, _LONGEST).total_seconds()) < least:
+        raise ValueError(f"{text!r} is shorter than {least} s")
+    return seconds
+
+
+def _interval(text: str) -> float | str:
+    try:
+        return text if text in ("optimal", "off") else _seconds(text, 1)
+    except ValueError as error:
+        raise ValueError(f"{error}; or write optimal or off") from error
+
+
+def _mtbf(text: str) -> tuple[float, int | None]:
+    time, at, gpus = text.partition("@")
+    return _seconds(time, 1), _count(gpus.strip()) if at else None
+
+
+def _word(words: tuple[str, ...], text: str) -> str:
+    if text not in words:
+        raise ValueError(f"{text!r} is not one of {', '.join(words)}")
+    return text
+
+
+_FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
+    "example": (partial(_word, tuple(EXAMPLES)), "Supplies the inputs that this file leaves out"),
+    "gpus": (_count, "GPUs of the job, without spares"),
+    "gpus_per_node": (_count, "GPUs of one node"),
+    "gpu_hour_price": (_price, "Price of one GPU for an hour, in any currency"),
+    "work": (partial(_seconds, least=1), "Run time without failures or pauses"),
+    "mtbf": (_mtbf, "Mean time between failures: of this job (8h), or of so many GPUs (50000h@8)"),
+    "arrivals": (
+        partial(_word, ("exponential", "uniform")),
+        "Times between failures: exponential, or uniform within 25% of the mean",
+    ),
+    "checkpoint_interval": (_interval, "Work between the job's own checkpoints: a duration, optimal or off"),
+    "checkpoint_pause": (_seconds, "How long a checkpoint stops the job"),
+    "checkpoint_lag": (_seconds, "From the end of that pause until the checkpoint survives a failure"),
+    "checkpoint_restart": (_seconds, "From a failure to the first step of a new start, with detection"),
+    "snapshot_interval": (_interval, "Work between snapshots: a duration, optimal or off"),
+    "snapshot_pause": (_seconds, "How long a take stops the job"),
+    "snapshot_lag": (_seconds, "From the end of that pause until the snapshot survives a failure"),
+    "snapshot_restart": (_seconds, "From a failure to the first step after a restore, with detection"),
+    "same_step_catch_up": (_share, "Time to replay the work since the snapshot, as a share of that work"),
+    "same_step_rollbacks": (_share, "Failures that end in a rollback despite same-step; 100% turns it off"),
+    "same_step_overhead": (_share, "How much longer same-step makes every step"),
+    "step": (_seconds, "One training step, which same-step computes again after a failure"),
+    "migration_share": (_share, "Failures that a migration avoids, so that no work is redone"),
+    "migration_pause": (_seconds, "How long a migration stops the job"),
+    "spares": (partial(_count, least=0, most=100_000), "Spare nodes; each failure or migration uses one"),
+    "spare_cost": (_share, "Share of a spare's price that you bear: less if it runs preemptible work"),
+    "spare_refill": (_seconds, "Time until a used spare is replaced"),
+    "wait_without_spare": (_seconds, "Extra time to get a node when no spare is left"),
+    "seed": (partial(_count, least=0, most=2**32), "The same seed and inputs give the same result"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class GoodputInputs:
+    """The inputs of the goodput simulator: those of a built-in example, with the user's changes applied."""
+
+    example: str
+    values: Mapping[str, GoodputInput]
+
+    def fleet(self) -> Fleet:
+        parsed = {name: _parse(name, given.value) for name, given in self.values.items()}
+        seconds, gpus = parsed.pop("mtbf")
+        return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
+
+    def published(self) -> tuple[PublishedResult, ...]:
+        """Return the results that others have published for this built-in example; none if the user has
+        changed any input but the random seed.
+        """
+        changed = {name for name, given in self.values.items() if given.origin == "yours"}
+        return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
+
+    def without_unit(self) -> list[str]:
+        """Return the names of the simulator's inputs that are durations and were given without a unit. They
+        are read as seconds, which the user may not have meant.
+        """
+        plain = {name: given.value.partition("@")[0] for name, given in self.values.items()}
+        return [name for name, text in plain.items() if _is_plain_time(name, text)]
+
+    def to_yaml(self) -> str:
+        lines = [
+            "# Edit, then run: cw-snapshot goodput FILE",
+            f"\n# {_FIELDS['example'][1]}\nexample: {self.example}",
+        ]
+        for name, given in self.values.items():
+            entry = f"{name}: {given.value}"
+            lines.append(f"\n# {_FIELDS[name][1]}\n{entry:29} # {given.origin}: {given.source}")
+        return "\n".join(lines)
+
+
+def read_inputs(path: Path) -> GoodputInputs:
+    """Read and check a file of goodput inputs.
+
+    :raises GoodputInputsError: lists all errors.
+    """
+    try:
+        text = GOODPUT.read(path).decode()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
+        raise GoodputInputsError(path=path, evidence=[f"{path}: {why}"]) from error
+    return parse_inputs(text, path)
+
+
+def parse_inputs(text: str, path: Path) -> GoodputInputs:
+    """Parse the YAML inputs of the goodput simulator. A value that equals the built-in example's keeps the
+    example's note on where it comes from, so one chosen to match a published result is still marked as such.
+
+    :raises GoodputInputsError: lists all errors.
+    """
+
+    def told(line: int | None, *words: object) -> str:
+        return ": ".join(map(str, (f"{path}:{line}" if line else path, *words)))
+
+    try:
+        root, data = read_yaml(text)
+    except YamlError as error:
+        mistakes = [told(line, *place, what) for line, place, what in error.mistakes]
+        raise GoodputInputsError(path=path, evidence=mistakes) from error
+    if not isinstance(data, dict):
+        raise GoodputInputsError(path=path, evidence=[told(1, "must have lines such as `gpus: 512`")])
+    lines, mistakes = key_lines(root), []
+    for name, value in data.items():
+        try:
+            _parse(str(name), value)
+        except ValueError as error:
+            mistakes.append(told(lines.get(name), name, error))
+    if mistakes:
+        raise GoodputInputsError(path=path, evidence=mistakes)
+    example = data.pop("example", "fleet")
+    values = dict(EXAMPLES[example])
+    for name, value in data.items():
+        if _parse(name, value) != _parse(name, values[name].value):
+            values[name] = GoodputInput("".join(value.split()), "yours", f"instead of {values[name].value}")
+    inputs = GoodputInputs(example, values)
+    if problem := _problem(inputs.fleet()):
+        raise GoodputInputsError(path=path, evidence=[told(None, problem)])
+    return inputs
+
+
+def _parse(name: str, value: object) -> Any:
+    if name not in _FIELDS:
+        alike = get_close_matches(name, _FIELDS, 1)
+        raise ValueError("there is no such field here" + (f"; is {alike[0]} meant?" if alike else ""))
+    if not isinstance(value, str):
+        raise ValueError("must be one plain value")
+    return _FIELDS[name][0](value)
+
+
+def _is_plain_time(name: str, text: str) -> bool:
+    try:
+        return float(text) > 0 and _parse(name, text) == _parse(name, f"{text}s")
+    except ValueError:
+        return False
+
+
+def _problem(fleet: Fleet) -> str | None:
+    if (failures := fleet.work / fleet.mtbf) > MAX_FAILURES:
+        return (
+            f"the job fails every {fleet.mtbf:,.1f} s, or {failures:.0f} times, and the limit is "
+            f"{MAX_FAILURES}: check `mtbf`, or shorten `work`"
+        )
+    if fleet.checkpoint_interval == fleet.snapshot_interval == "off" and not fleet.migration_share:
+        return "nothing to compare: both intervals are off, and migration_share is 0%"
+    return None

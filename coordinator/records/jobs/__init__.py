@@ -1,5 +1,0 @@
-"""The records of jobs: how each was started, by whom, and whether it still runs.
-
-Start with `local` (jobs and trees on this node) and `cluster` (jobs on several nodes, as their coordinator
-knows them).
-"""

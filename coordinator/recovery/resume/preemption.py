@@ -1,0 +1,131 @@
+"""Wait for a preemption notice, and report whether the grace period is long enough."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TypeVar
+
+from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.host.signals import causing_signal
+from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+T = TypeVar("T")
+
+_POLL_INTERVAL = timedelta(milliseconds=200)
+"""How often, while waiting for a preemption notice, to check whether the job still runs, and whether the
+notice's signal was delivered to another thread.
+"""
+_FIRST_FORECAST = timedelta(seconds=10)
+"""The first delay before we estimate again whether a take would fit into the grace period of a preemption.
+Jobs grow, mostly in their first minutes.
+"""
+_FORECAST = timedelta(minutes=5)
+"""The longest interval between two estimates of whether a take would fit into the grace period of a
+preemption. The interval doubles until it gets here.
+"""
+_NEXT_TRY = timedelta(seconds=1)
+_TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
+"""The exit codes of failures that may not recur on the next take."""
+_ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
+
+
+def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]:
+    """Return whether a snapshot would be durable within the grace period, and a message that says so.
+
+    :param expected: seconds until it is durable; None if unknown.
+    """
+    left = grace.total_seconds()
+    if expected is None:
+        return True, f"how long a snapshot takes is not known before the first; the grace is {left:.0f} s"
+    if expected <= left:
+        return True, f"a snapshot needs about {expected:.0f} s of the grace of {left:.0f} s"
+    return False, (
+        f"warning: a snapshot needs about {expected:.0f} s, the grace is {left:.0f} s: it would come too "
+        "late. Take regularly too, so that little is lost; each take leaves less for the next to store"
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class PreemptionNotice:
+    """A signal that announces that the node will be taken away after a grace period.
+
+    :param log: receives messages for the user.
+    """
+
+    number: signal.Signals
+    grace: timedelta
+    log: Callable[[str], None]
+    _came: threading.Event = field(default_factory=threading.Event)
+
+    @classmethod
+    def parse(cls, name: str, grace: str, log: Callable[[str], None]) -> PreemptionNotice:
+        """Build a notice from the name of its signal, such as `USR1`, and its grace period, such as `60s`.
+
+        :raises UsageError: a value is invalid.
+        """
+        short = name.upper().removeprefix("SIG")
+        if short not in _ALLOWED:
+            raise UsageError(what=f"{name!r} is not a signal to wait for; use one of {', '.join(_ALLOWED)}")
+        try:
+            return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), log)
+        except ValueError as error:
+            raise UsageError(what=f"--notice-period: {error}") from error
+
+    def listen(self) -> None:
+        """Install a handler that records the arrival of the preemption signal, which would otherwise end this
+        process. The signal may then come before :meth:`wait` is called, or repeatedly.
+        """
+        signal.signal(self.number, lambda *_: self._came.set())
+
+    def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
+        """Wait for the signal. Return False if the job ends first.
+
+        Reports whether a snapshot fits the grace period, at the start and whenever that changes.
+
+        :param runs: whether the job is running.
+        :param expected: after how many seconds a snapshot would be durable.
+        """
+        fitted: bool | None = None
+        forecast, distance = time.monotonic(), _FIRST_FORECAST
+        while True:
+            if time.monotonic() >= forecast:
+                fits, text = grace_forecast(expected(), self.grace)
+                if fits != fitted:
+                    self.log(text)
+                fitted, forecast = fits, time.monotonic() + distance.total_seconds()
+                distance = min(2 * distance, _FORECAST)
+            if self._came.wait(_POLL_INTERVAL.total_seconds()):
+                return True
+            if not runs():
+                return False
+
+    def retry_take(self, take: Callable[[], T]) -> T:
+        """Call `take` and return its result. After a failure that may pass, such as a busy job or an
+        unreachable store, call it again until the preemption's grace period is over.
+
+        :raises CwError: why the last take did not succeed.
+        """
+        begun, last_logged = time.monotonic(), ""
+        while True:
+            try:
+                return take()
+            except CwError as error:
+                busy = isinstance(error, BusyError)
+                full = error.code == "limit"  # an agent has no room for the take yet
+                helps = busy or (
+                    (full or error.exit_code in _TRANSIENT_FAILURES)
+                    and error.code not in ("job-ended", "not-ended")
+                    and not causing_signal(error)
+                )
+                if not helps or time.monotonic() - begun >= self.grace.total_seconds():
+                    raise
+                if error.message != last_logged:
+                    self.log(f"{error.message} Trying again while the grace lasts")
+                last_logged = error.message
+                time.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())

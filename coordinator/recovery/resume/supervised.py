@@ -1,0 +1,113 @@
+"""A job that `resume-or-run` restores or starts, waits for, and saves before its node is preempted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.jobs.start import StartRequest
+from cw_snapshot.coordinator.operations.executor import Executor, NoProgress
+from cw_snapshot.coordinator.operations.executor_choice import executor_on
+from cw_snapshot.coordinator.operations.jobs.handle import JobHandle
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.state.operation_records import stopping_snapshot
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.findings import label, merge_similar
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
+
+
+@dataclass(frozen=True, slots=True)
+class FileOptions:
+    """The value of `--files`: what a restore does with files that changed after the snapshot."""
+
+    policy: FilePolicy
+    folder: Path | None = None
+
+
+@dataclass(slots=True)
+class SupervisedJob:
+    """A job under `resume-or-run`, with the methods to restore it, wait for it, and take it before a
+    preemption.
+    """
+
+    handle: JobHandle
+    request: StartRequest
+    repository: Repository
+    files: FileOptions
+    requeued: bool
+    """Whether the scheduler has requeued the job. Surviving trees are then stopped, and unreachable nodes
+    outside the new allocation count as dead."""
+    log_begin: int | None = 0
+    """The offset in the log at which this incarnation's output begins; None for the log's present end."""
+
+    def _assumed_dead(self) -> list[str]:
+        """Return the nodes that count as dead if they don't answer: after the scheduler has requeued the job,
+        those outside its new allocation; otherwise none.
+        """
+        if not self.requeued or (nodes := self.handle.target_nodes) is None:
+            return []
+        return [node for node in self.handle.environment.load_cluster().nodes if node not in nodes]
+
+    def _executor(self, nodes: Sequence[str] | None) -> Executor:
+        return executor_on(nodes, self.handle.environment.store, self.handle.environment.settings)
+
+    def _take_request(self) -> TakeRequest:
+        return TakeRequest(self.handle.id, stop=True, gpu=self.request.gpu)
+
+    def refuse_if_running(self) -> None:
+        """Raise a CwError if the job runs, or may run."""
+        if self.requeued:
+            self.handle.clean_up_after_requeue()
+        self.handle.refuse_if_running(self._assumed_dead())
+
+    def restore(self, ref: SnapshotRef) -> None:
+        """Restore the job from a snapshot, or raise and leave nothing behind."""
+        files, start = self.files, self.request
+        request = RestoreRequest(
+            ref, files.policy, files.folder, self._assumed_dead(), lease=start.lease, findings=start.findings
+        )
+        report = restore(request, self._executor(self.handle.target_nodes), self.repository, NoProgress())
+        self.log_begin = report.log_begin
+        for line in report.notes:
+            self.handle.environment.log(f"note: {line}")
+        if wants_same_step(start.labels):
+            job = self.handle.environment.store.cluster.find(self.handle.id)
+            if job and not wants_same_step(job.labels):
+                self.handle.environment.log(
+                    f"warning: job {job.id} was started without --same-step, and a restore can't add it. "
+                    "A recovery will be a rollback"
+                )
+
+    def expected_durable_seconds(self) -> float | None:
+        """Predict after how many seconds a snapshot would be durable; None if that is not known."""
+        try:
+            return self._executor(self.handle.current_nodes()).expected_durable(self._take_request())
+        except CwError:  # it has just ended
+            return None
+
+    def save(self) -> str:
+        """Take a snapshot, kill the job once that is durable, and return the snapshot's id."""
+        executor, log = self._executor(self.handle.current_nodes()), self.handle.environment.log
+        report = take(self._take_request(), executor, self.repository, NoProgress())
+        for finding in merge_similar(report.findings):
+            log(f"{label(finding)}: {finding}")
+        for remark in report.notes:
+            log(f"WARNING: {remark}")
+        return report.snapshot
+
+    def wait(self) -> int:
+        """Wait for the job's end. Return its exit status, or 75 if `take --stop` has saved and ended it."""
+        ended, env = self.handle.wait(), self.handle.environment
+        env.log(ended.text)
+        if ended.maybe_killed and (
+            saved := stopping_snapshot(env.settings.state_dir, self.handle.id, ended.started)
+        ):
+            env.log(f"it was saved as {saved}")
+            return int(ExitCode.AGAIN)
+        return ended.exit_code

@@ -1,0 +1,50 @@
+"""Reports what has happened to a job as Events on its pods, which `kubectl describe` shows."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
+
+_LIMIT = timedelta(seconds=2)
+"""The timeout of each request. Nothing should wait long for an Event."""
+_LONGEST = 1024
+"""How many characters of a message are kept."""
+
+
+class EventReason(StrEnum):
+    """The `reason` of an Event. Users select by it, so the values never change."""
+
+    MIGRATED = "Migrated"
+    MIGRATION_FAILED = "MigrationFailed"
+    MIGRATION_REFUSED = "MigrationRefused"
+    RESTORED = "Restored"
+    ROLLED_BACK = "RolledBack"
+    CANNOT_HEAL = "CannotHeal"
+
+
+def post_event(api: KubernetesApi | None, namespace: str, pod: str, reason: EventReason, text: str) -> None:
+    """Add an Event to a pod. Nothing happens without a server, its answer, or the right to create Events,
+    which is optional.
+    """
+    if api is None or not (namespace and pod):
+        return
+    api, now = replace(api, limit=_LIMIT), datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    with suppress(KubernetesApiError):
+        uid = api.get(pod_path(namespace, pod), lambda found: found["metadata"]["uid"])
+        event = {
+            "metadata": {"generateName": f"{pod}-"},
+            "involvedObject": dict(apiVersion="v1", kind="Pod", namespace=namespace, name=pod, uid=uid),  # noqa: C408
+            "type": "Normal" if reason in (EventReason.MIGRATED, EventReason.RESTORED) else "Warning",
+            "reason": reason,
+            "message": text[:_LONGEST],
+            "source": {"component": "cw-snapshot"},
+            "firstTimestamp": now,
+            "lastTimestamp": now,
+            "count": 1,
+        }
+        api.change("POST", f"/api/v1/namespaces/{namespace}/events", event)

@@ -1,0 +1,183 @@
+"""Has a Job make a second pod of one index, by tainting the first pod's node and taking that pod out of the
+Job; and undoes both. See docs/internals/pods.md.
+
+Each change is one request, which also marks its object with the job's id. So whoever is killed, the marks
+tell what is left to do.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, pod_path, true_conditions
+
+CONTROLLER = "batch.kubernetes.io/controller-uid"
+"""The label by which a Job selects its pods."""
+INDEX = "batch.kubernetes.io/job-completion-index"
+_CORDONED_BECAUSE = "cw-snapshot/cordoned-because"
+_TAINT = "status-taint.cluster-autoscaler.kubernetes.io/cw-snapshot"
+"""How the key of our taints begins. With another prefix, the cluster autoscaler could expect new nodes to
+have the taint too, and add none ("Status taints" in its FAQ).
+"""
+_DIGITS = 16
+"""How much of the hash of a job's id is in the key of its taint. The id itself may not fit there."""
+_TRIES = 10
+
+
+def _job_reference(pod: Any) -> Any:
+    owners = pod["metadata"].get("ownerReferences", ())
+    return next((one for one in owners if (one["apiVersion"], one["kind"]) == ("batch/v1", "Job")), None)
+
+
+def job_of(api: KubernetesApi, pod: Any) -> Any:
+    """Return the batch/v1 Job that owns a pod, also a released one; None if there is none."""
+    if (owner := _job_reference(pod)) is None:
+        return None
+    path = f"/apis/batch/v1/namespaces/{pod['metadata']['namespace']}/jobs/{owner['name']}"
+    job = api.get(path, dict, cached=False)
+    return job if job and job["metadata"]["uid"] == owner["uid"] else None
+
+
+def _mark(note: str | None) -> dict[str, Any]:
+    """Return the metadata of a patch that marks an object; with None, of one that removes the mark."""
+    return {"labels": {MIGRATING: note and "true"}, "annotations": {MIGRATING: note}}
+
+
+def _items(api: KubernetesApi, path: str, selector: str, *, cached: bool = False) -> list[Any]:
+    return api.get(path, lambda found: list(found["items"]), cached=cached, labelSelector=selector) or []
+
+
+@dataclass(frozen=True, slots=True)
+class ReleasedPod:
+    """A running pod that its Job does not count as its own."""
+
+    api: KubernetesApi
+    pod: Any
+    """The core/v1 Pod, as it was last read."""
+    job: str
+    """The id of our job, of which the pod runs the tree with the number `tree`."""
+    tree: int
+
+    @classmethod
+    def release(cls, api: KubernetesApi, pod: Any, job: str, tree: int) -> ReleasedPod:
+        """Take a pod out of its Job, which then makes another and counts no failure.
+
+        The Job stays an owner, though not the controller. So deleting the Job still deletes the pod.
+        """
+        released, metadata = cls(api, pod, job, tree), _mark(json.dumps({"job": job, "tree": tree}))
+        metadata["labels"][CONTROLLER] = None
+        owners = [{**owner, "controller": False} for owner in pod["metadata"]["ownerReferences"]]
+        released._patch({**metadata, "ownerReferences": owners})
+        return released
+
+    @classmethod
+    def find(cls, api: KubernetesApi, namespace: str = "", *, cached: bool = False) -> list[ReleasedPod]:
+        """Return those of a namespace, or of all, unless they are being deleted. Whoever may edit a pod can
+        forge its mark.
+        """
+        found = []
+        for pod in _items(
+            api, pod_path(namespace) if namespace else "/api/v1/pods", MIGRATING, cached=cached
+        ):
+            with suppress(LookupError, TypeError, ValueError, OverflowError, RecursionError):
+                note = json.loads(pod["metadata"]["annotations"][MIGRATING])
+                if _job_reference(pod) and not pod["metadata"].get("deletionTimestamp"):
+                    found.append(cls(api, pod, str(note["job"]), int(note["tree"])))
+        return found
+
+    @property
+    def name(self) -> str:
+        return str(self.pod["metadata"]["name"])
+
+    @property
+    def namespace(self) -> str:
+        return str(self.pod["metadata"]["namespace"])
+
+    @property
+    def node(self) -> str:
+        return str(self.pod["spec"].get("nodeName", ""))
+
+    def successors(self) -> list[Any]:
+        """Return the Job's pods that have this one's index, oldest first."""
+        index = self.pod["metadata"]["labels"][INDEX]
+        selector = f"{CONTROLLER}={_job_reference(self.pod)['uid']},{INDEX}={index}"
+        pods = _items(self.api, pod_path(self.namespace), selector)
+        return sorted(pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"]))
+
+    def put_back(self) -> None:
+        """Return the pod to its Job. That adopts it, and deletes the younger pod of the index without
+        counting a failure. A Job that has ended adopts nothing, and would have deleted the pod.
+        """
+        job = job_of(self.api, self.pod)
+        if job is None or true_conditions(job) & {"Failed", "Complete"}:
+            self.delete()
+        else:
+            metadata = _mark(None)
+            metadata["labels"][CONTROLLER] = job["metadata"]["uid"]
+            self._patch(metadata)
+
+    def delete(self) -> None:
+        same = {"preconditions": {"uid": self.pod["metadata"]["uid"]}}
+        self.api.change("DELETE", pod_path(self.namespace, self.name), same)
+
+    def _patch(self, metadata: dict[str, Any]) -> None:
+        same = {"uid": self.pod["metadata"]["uid"]}
+        self.api.change("PATCH", pod_path(self.namespace, self.name), {"metadata": metadata | same})
+
+
+def cordon(api: KubernetesApi, node: str, reason: str) -> None:
+    """Cordon a node until somebody runs `kubectl uncordon`."""
+    patch = {"metadata": {"annotations": {_CORDONED_BECAUSE: reason}}, "spec": {"unschedulable": True}}
+    api.change("PATCH", f"/api/v1/nodes/{node}", patch)
+
+
+def taint(api: KubernetesApi, node: str, job: str) -> None:
+    """Keep new pods off a node for the duration of a job's migration.
+
+    A cordon would not do: `kubectl cordon` leaves no trace on a cordoned node, so we would lift an operator's
+    with ours. For the same reason each job has a taint of its own.
+    """
+    _set_taint(api, node, job, wanted=True)
+
+
+def untaint(api: KubernetesApi, node: str, job: str) -> None:
+    _set_taint(api, node, job, wanted=False)
+
+
+def tainted_nodes(api: KubernetesApi, *, cached: bool = False) -> list[tuple[str, str]]:
+    """Return the node and the job of each call of :func:`taint` that has not been undone."""
+    nodes = _items(api, "/api/v1/nodes", MIGRATING, cached=cached)
+    return [(node["metadata"]["name"], job) for node in nodes for job in _tainted_for(node)]
+
+
+def _tainted_for(node: Any) -> set[str]:
+    notes = node["metadata"].get("annotations", {})
+    return {job for key, job in notes.items() if key.startswith(f"{MIGRATING}-")}
+
+
+def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None:
+    """A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict."""
+    path, digest = f"/api/v1/nodes/{name}", hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
+    ours = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
+    for _ in range(_TRIES):
+        if (node := api.get(path, dict, cached=False)) is None:
+            return
+        others = [one for one in node["spec"].get("taints", ()) if one["key"] != ours["key"]]
+        metadata = {
+            "resourceVersion": node["metadata"]["resourceVersion"],
+            "labels": {MIGRATING: "true" if wanted or _tainted_for(node) - {job} else None},
+            "annotations": {f"{MIGRATING}-{digest}": job if wanted else None},
+        }
+        patch = {"metadata": metadata, "spec": {"taints": [*others, ours] if wanted else others}}
+        status, answer = api.call("PATCH", path, patch, api.limit)
+        if status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
+            return
+        if status != HTTPStatus.CONFLICT:
+            break
+    raise KubernetesApiError(host=api.host, path=path, why=f"{status} {answer.get('message')}")

@@ -1,4 +1,0 @@
-"""Fair shares of a node for each owner: the agent's connections and calls, running jobs, and takes' memory.
-
-`slots` has the counters that `connections` and `calls` use. See docs/internals/shares.md.
-"""

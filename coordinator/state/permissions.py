@@ -1,0 +1,102 @@
+"""Keeping other users out of the state directory: its records name pids that root kills and files that root
+opens."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, warn_once
+from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
+
+_KNOWN_ENTRIES = frozenset(
+    {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
+    | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
+    | {"spares"}
+    | {"operations-index.json", "operations-unpublished"}
+    | {"uses-cluster-store", "last-read", "fences.json"}
+)
+_PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
+_OPEN = stat.S_IRWXG | stat.S_IRWXO
+_WRITABLE = stat.S_IWGRP | stat.S_IWOTH
+
+
+def secure_state_dir(path: Path) -> None:
+    """Remove other users' access to the state directory. Do nothing if it does not exist yet.
+
+    :raises UntrustedPathError: it is another user's, holds another user's records, or can't be restricted.
+    """
+    try:
+        fd = os.open(check_parents(path), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError:
+        return
+    try:
+        seen = os.fstat(fd)
+        if is_foreign(seen) and seen.st_uid != _our_uid_in(fd):
+            raise UntrustedPathError(path=path, why=f"this state directory belongs to uid {seen.st_uid}")
+        if seen.st_mode & _OPEN:
+            _restrict_access(path, fd, seen)
+    finally:
+        os.close(fd)
+
+
+def _our_uid_in(folder: int) -> int | None:
+    """Return the uid that owns files we create in a folder: a file server may map root to another
+    (exports(5)).
+    """
+    with suppress(OSError), tempfile.TemporaryFile(dir=f"/proc/self/fd/{folder}") as probe:
+        return os.fstat(probe.fileno()).st_uid
+    return None
+
+
+def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
+    mode, names = stat.S_IMODE(seen.st_mode), set(os.listdir(fd))
+    # Somebody may have named /tmp or a project's folder: restricting that would lock its users out.
+    real = path.resolve()
+    volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777
+    others = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
+    shared = bool(others or (mode & stat.S_ISVTX and not volume))
+    if shared and mode & _WRITABLE:
+        why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
+        raise UntrustedPathError(path=path, why=why)
+    folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, seen.st_uid))
+    if not shared:
+        with suppress(OSError):  # a read-only file system, or one without modes
+            os.fchmod(fd, 0o700)
+    if os.fstat(fd).st_mode & _WRITABLE:
+        raise UntrustedPathError(
+            path=path, why=f"others can write it, and its mode {mode:04o} can't be changed"
+        )
+    try:
+        if folders or mode & _WRITABLE:  # again: somebody may have added a file before the chmod
+            for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, seen.st_uid):
+                with suppress(OSError):
+                    folder.chmod(0o700)
+    except UntrustedPathError:
+        os.fchmod(fd, mode)  # so that the next command also checks and refuses
+        raise
+    if mode & _WRITABLE:
+        warn_once(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")
+
+
+def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
+    """Yield the folders that other users can access, among the entries `names` of `folder` and below them.
+    Each is yielded before it is listed, so that the caller can restrict it first.
+
+    :raises UntrustedPathError: a file or folder there belongs to another user.
+    """
+    for name in sorted(names):
+        path = folder / name
+        with suppress(FileNotFoundError):  # other commands work here too
+            seen = path.lstat()
+            jobs_own = name == "output.log" and stat.S_ISREG(seen.st_mode)
+            if is_foreign(seen) and seen.st_uid != owner and not jobs_own:
+                raise UntrustedPathError(path=path, why=f"uid {seen.st_uid} put it in the state directory")
+            if stat.S_ISDIR(seen.st_mode) and seen.st_mode & _OPEN:
+                yield path
+                yield from _accessible_folders(path, set(os.listdir(path)), owner)

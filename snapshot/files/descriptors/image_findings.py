@@ -1,0 +1,98 @@
+"""Checks criu's images against the table of descriptor types, to catch what the job opened after
+preflight.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.descriptors import table
+from cw_snapshot.snapshot.files.descriptors.table import DescriptorType
+from cw_snapshot.snapshot.files.records import absolute
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+
+ROWS = {
+    "reg": table.FILE,
+    "isk": table.TCP,
+    "nsf": table.NAMESPACE,
+    "psk": table.RAW,
+    "nlsk": table.NETLINK,
+    "efd": table.EVENTFD,
+    "epfd": table.EPOLL,
+    "sgfd": table.SIGNALFD,
+    "tunf": table.OTHER_DEVICE,
+    "tfd": table.TIMERFD,
+    "ify": table.INOTIFY,
+    "ffy": table.FANOTIFY,
+    "ext": table.UNKNOWN,
+    "usk": table.UNIX,
+    "fifo": table.FIFO,
+    "pipe": table.PIPE,
+    "tty": table.TERMINAL,
+    "memfd": table.MEMFD,
+    "bpf": table.BPF,
+    "pidfd": table.PIDFD,
+}
+"""Maps the name of each field of criu's `file_entry` message (images/fdinfo.proto), such as `isk`, to our
+type of descriptor in `table.py`. Some fields stand for several types, such as TCP and UDP sockets; one type
+is enough there, because a take supports them all.
+"""
+# criu/include/image.h
+_VMA_AIO = 1 << 13
+_VMA_KNOWN = (1 << 17) - 1
+
+
+def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
+    """Return a warning for each descriptor or mapping in criu's images in `folder` whose type can't be
+    restored, according to `table.py`.
+
+    :param forced: the codes of the preflight refusals that the user has overridden with `--force`. They cause
+        no warning if a restore may work despite them.
+    """
+    found = []
+    for row, evidence in _rows(folder):
+        if (refused := row.refusal) and not (row.forcible and refused.code in forced):
+            found.append(replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
+    return found
+
+
+def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    tasks, maps = images.tasks(folder), images.memory_maps(folder)
+    pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
+    spaces = {
+        number
+        for pid in maps
+        for field, number in images.ids(folder, pid).ListFields()
+        if field.name.endswith("_ns_id")
+    }
+    refused = {e.id: row for e in entries if (row := _row_of(e, pids, spaces)).refusal}
+    held = images.holders(folder) if refused else {}
+    yield from ((row, held.get(file, row.name)) for file, row in refused.items())
+    memfds = {entry.id for entry in entries if entry.HasField("memfd")}
+    for pid, mm in maps.items():
+        if mm.exe_file_id in memfds:
+            yield table.MEMFD_PROGRAM, f"the job's pid {pid}"
+        for vma in mm.vmas:
+            if vma.status & (_VMA_AIO | ~_VMA_KNOWN):
+                row = table.AIO if vma.status & _VMA_AIO else table.UNKNOWN
+                yield row, f"the job's pid {pid} mapping {vma.start:x}-{vma.end:x}"
+
+
+def _row_of(entry: Any, pids: Collection[int], spaces: Collection[int]) -> DescriptorType:
+    fields = {field.name: value for field, value in entry.ListFields() if field.message_type}
+    if len(fields) != 1:
+        return table.UNKNOWN
+    ((name, file),) = fields.items()
+    if hasattr(file, "fown") and file.fown.pid not in pids:
+        return table.OTHER_OWNER
+    if name == "nsf" and file.ns_id not in spaces:
+        return table.OTHER_NAMESPACE
+    if name == "reg" and stat.S_ISREG(file.mode) and absolute(file.name).startswith("/dev/mqueue/"):
+        return table.QUEUE
+    return ROWS.get(name, table.UNKNOWN)

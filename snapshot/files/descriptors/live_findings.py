@@ -1,0 +1,125 @@
+"""Preflight check that classifies each descriptor and mapping of a running job by the table of types."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cw_snapshot._system.libc import LIBC
+from cw_snapshot.snapshot.files.descriptors import table
+from cw_snapshot.snapshot.files.descriptors.table import DescriptorInfo, DescriptorType
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+
+_GONE = (FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError)
+_PIDFD = re.compile(r"^flags:\s*(\d+)$.*^Pid:\s*(-?\d+)$", re.MULTILINE | re.DOTALL)
+_WRITE_LEASE = re.compile(r"^lock:.* LEASE +ACTIVE +WRITE ", re.MULTILINE)
+_PIDFD_THREAD = os.O_EXCL
+
+
+def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
+    """Yield a refusal for each descriptor or mapping of a running job whose type can't be restored, unless
+    the job closes it during the check.
+    """
+    for row, evidence in rows(facts):
+        if row.refusal:
+            yield replace(row.refusal, evidence=evidence)
+
+
+def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
+    """Yield the type (a row of `table.py`) of each descriptor and mapping of these processes, with a text
+    that names it in messages.
+    """
+    reader = _Classifier({one.member.pid for one in facts})
+    for one in facts:
+        pid = one.member.pid
+        for d in one.descriptors:
+            with suppress(*_GONE):
+                row = reader.descriptor(pid, d)
+                if not row.refusal or os.readlink(f"/proc/{pid}/fd/{d.fd}") == d.target:  # numbers are reused
+                    yield row, f"{one.who} fd {d.fd} -> {d.target}"
+        for m in {m.name: m for m in one.mappings}.values():
+            with suppress(*_GONE):
+                yield reader.mapping(one, m), f"{one.who} mapping -> {m.name}"
+        with suppress(OSError):
+            if (program := os.readlink(f"/proc/{pid}/exe")).startswith("/memfd:"):
+                yield table.MEMFD_PROGRAM, f"{one.who} exe -> {program}"
+
+
+class _Classifier:
+    """Finds the type (a row of `table.py`) of each descriptor and mapping of a running job. It remembers the
+    file systems and mapped files that it has seen, so that each is inspected once.
+    """
+
+    def __init__(self, pids: set[int]) -> None:
+        self._pids = pids
+        self._file_systems: dict[int, int] = {}
+        self._mapped: dict[tuple[str, int, str], DescriptorType] = {}
+
+    def descriptor(self, pid: int, one: procfs.OpenDescriptor) -> DescriptorType:
+        link = f"/proc/{pid}/fd/{one.fd}"
+        seen = self._inspect(one.target, link)
+        if one.target.startswith(table.PIDFD_NAMES):
+            seen = replace(seen, outside=self._leads_outside(procfs.fdinfo(pid, one.fd)))
+        elif seen.file_system == table.NSFS:
+            kind = one.target.partition(":")[0]
+            own = kind.isalpha() and os.readlink(f"/proc/{pid}/ns/{kind}") == one.target
+            seen = replace(seen, outside=not own)
+        elif stat.S_ISREG(seen.mode) and _WRITE_LEASE.search(procfs.fdinfo(pid, one.fd)):
+            return table.WRITE_LEASE
+        return table.classify(seen)
+
+    def mapping(self, one: ProcessInfo, m: procfs.Mapping) -> DescriptorType:
+        if m.name.startswith("socket:["):  # a packet socket's ring: its descriptor decides
+            return table.RAW
+        if not m.name.startswith("/") or m.name.startswith("/SYSV"):
+            return table.classify(DescriptorInfo(m.name, outside=not one.own_ipc))
+        if (key := (m.device, m.inode, m.name)) not in self._mapped:
+            link = f"/proc/{one.member.pid}/map_files/{m.start:x}-{m.end:x}"
+            self._mapped[key] = table.classify(self._inspect(m.name, link))
+        return self._mapped[key]
+
+    def _inspect(self, name: str, link: str) -> DescriptorInfo:
+        try:
+            if name.startswith("socket:["):
+                return DescriptorInfo(
+                    name, protocol=os.getxattr(link, "system.sockprotoname").rstrip(b"\0").decode()
+                )
+            file = Path(link).stat()
+        except _GONE:
+            raise
+        except OSError:
+            return DescriptorInfo(name)
+        # A file system on a disk (major number not 0) is never one of the special ones.
+        if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):
+            self._file_systems[file.st_dev] = _file_system_magic(link)
+        return DescriptorInfo(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
+
+    def _leads_outside(self, fdinfo: str) -> bool:
+        """Return whether a pidfd refers to a thread, or to a process outside the job.
+
+        The pid is -1 once the process is reaped. A process that was forked after we listed the job is
+        recognized by its parent.
+        """
+        if not (match := _PIDFD.search(fdinfo)) or (pid := int(match[2])) < 0:
+            return False
+        if int(match[1], 8) & _PIDFD_THREAD or not pid:
+            return True
+        inside = not self._pids.isdisjoint({pid, *procfs.ancestors(pid)})
+        return not inside and (procfs.PROC / str(pid)).exists()
+
+
+def _file_system_magic(path: str) -> int:
+    """Return the file system's magic number (f_type of statfs(2), which os.statvfs omits), or 0 on
+    failure.
+    """
+    answer = (ctypes.c_long * 32)()
+    LIBC.statfs(os.fsencode(path), answer)
+    return int(answer[0])

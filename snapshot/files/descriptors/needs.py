@@ -1,0 +1,139 @@
+"""What a tree's descriptors and mappings need of a node, besides files, folders and ports."""
+
+from __future__ import annotations
+
+import socket
+import stat
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.descriptors import locks as file_locks
+from cw_snapshot.snapshot.files.descriptors.locks import JobFileLock
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
+
+KEY = "node_needs"
+"""The key of :class:`NodeNeeds` in a tree's metadata. Snapshots of the first two releases lack it."""
+_ESTABLISHED = 1
+_EXTERNAL = 1
+"""criu's flag for a unix socket outside the job (USK_EXTERN, criu/sk-unix.c)."""
+_HUGE_SHIFT = 26
+
+
+@dataclass(frozen=True, slots=True)
+class NodeNeeds:
+    """What a node must provide to restore a tree's descriptors and mappings. It is derived from criu's
+    images.
+    """
+
+    locks: list[JobFileLock] = field(default_factory=list)
+    special_files: list[dict[str, Any]] = field(default_factory=list)
+    """The character devices and symbolic links that the job has open, each as its `path` and `mode`."""
+    deleted_in: list[str] = field(default_factory=list)
+    """The folders of the deleted files that the job still holds. They must be writable, because criu
+    recreates the files there.
+    """
+    filled_fifos: list[str] = field(default_factory=list)
+    """The paths of the job's FIFOs that had unread bytes at the snapshot. criu writes those bytes into them
+    again, so no other process may still have them open.
+    """
+    abstract_names: list[str] = field(default_factory=list)
+    """The abstract addresses (unix(7)) that the job's unix sockets are bound to, which must be free on the
+    node. Each is `SOCKET_TYPE:NAME_IN_HEX`, because sockets of different types can have the same name.
+    """
+    interfaces: list[str] = field(default_factory=list)
+    """The network interfaces that the job's sockets are bound to, which the node must have. Each is a name,
+    or `#INDEX` for a packet socket.
+    """
+    dual_stack: list[str] = field(default_factory=list)
+    """The ports, as `tcp:PORT` or `udp:PORT`, of the job's IPv6 sockets that are bound to every IPv4 address
+    too. They must also be free for IPv4.
+    """
+    huge_pages: list[dict[str, int]] = field(default_factory=list)
+    """The hugetlb memory that the job needs, as one dict for each page size: `bytes` is the amount, and
+    `exponent` is log2 of the page size (0 for the node's default size).
+    """
+
+    def to_json(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if value}
+
+
+def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
+    """Read from a tree's metadata what its descriptors and mappings need of a node. Fields that a later
+    version adds are skipped.
+    """
+    data = metadata.get(KEY, {})
+    known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
+    return NodeNeeds(**{**known, "locks": [JobFileLock(**lock) for lock in data.get("locks", ())]})
+
+
+def from_images(folder: Path) -> NodeNeeds:
+    """Derive from criu's images in `folder` what a tree's descriptors and mappings need of a node."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    needs = NodeNeeds(file_locks.from_images(folder))
+    regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}
+    deleted = images.remapped(folder)
+    gone = {absolute(regs[file].name) for file in deleted if file in regs}
+    needs.deleted_in.extend(
+        sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_FS_PREFIXES)})
+    )
+    for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
+        regs.pop(file, None)  # criu creates those itself
+    special = {
+        absolute(r.name): r.mode for r in regs.values() if stat.S_ISCHR(r.mode) or stat.S_ISLNK(r.mode)
+    }
+    needs.special_files.extend(
+        {"path": path, "mode": mode}
+        for path, mode in special.items()
+        if not path.startswith(KERNEL_FS_PREFIXES)
+    )
+    if fifos := {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}:
+        filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
+        needs.filled_fifos.extend(absolute(regs[file].name) for file in filled if file in regs)
+    interfaces = set()
+    for entry in entries:
+        if entry.HasField("isk"):
+            isk = entry.isk
+            interfaces |= {isk.ifname, isk.opts.so_bound_dev}
+            kind = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}.get(isk.proto)
+            if (
+                kind
+                and isk.family == socket.AF_INET6
+                and isk.src_port
+                and not (isk.v6only or any(isk.src_addr))
+            ):
+                needs.dual_stack.append(f"{kind}:{isk.src_port}")
+        elif entry.HasField("psk") and entry.psk.ifindex:
+            interfaces.add(f"#{entry.psk.ifindex}")
+        elif entry.HasField("usk") and _binds_abstract(entry.usk):
+            needs.abstract_names.append(f"{entry.usk.type}:{entry.usk.name.hex()}")
+    needs.interfaces.extend(sorted(interfaces - {""}))
+    needs.huge_pages.extend({"exponent": e, "bytes": size} for e, size in _huge_bytes(folder).items())
+    return needs
+
+
+def _binds_abstract(usk: Any) -> bool:
+    """Return whether criu will bind this unix socket to an abstract name. It does not bind a connected stream
+    (criu/sk-unix.c, bind_unix_sk).
+    """
+    connected = usk.type != socket.SOCK_DGRAM and usk.state == _ESTABLISHED
+    return usk.name[:1] == b"\0" and not connected and not usk.uflags & _EXTERNAL
+
+
+def _huge_bytes(folder: Path) -> Counter[int]:
+    """Return how many bytes of huge pages a restore of criu's images in `folder` will reserve, by log2 of the
+    page size. Of a shared file, only the largest mapping counts, so this is a lower bound.
+    """
+    total, shared = Counter[int](), Counter[int]()
+    for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
+        for vma in images.vmas(folder, pid):
+            if vma.hugetlb and not vma.flags & images.MAP_NORESERVE:
+                size = vma.end - vma.start
+                if not vma.flags & images.MAP_PRIVATE:
+                    size = max(0, size - shared[vma.file_id])
+                    shared[vma.file_id] += size
+                total[vma.flags >> _HUGE_SHIFT] += size
+    return total

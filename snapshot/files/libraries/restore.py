@@ -1,0 +1,145 @@
+"""Gives a restored job the snapshot's copy of each library that its node has in another version.
+
+The copies go into the incarnation's folder in the state directory, which only root can enter. So the job gets
+its mappings back, but no user can open the copies. The node's own libraries are never touched.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.files.container.changes_format import SET_ID
+from cw_snapshot.snapshot.files.libraries.selection import DRIVER_FIX, is_driver
+from cw_snapshot.snapshot.files.libraries.take import KEY
+from cw_snapshot.snapshot.files.records import OLD_COPIES, OLD_COPY, FileRecord
+from cw_snapshot.snapshot.files.restore.comparison import folder_gone, inspect_file, redirected_path
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, create, edit_images
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy, decide
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+
+_Version = tuple[str, int, str, int, int]
+
+
+def _version(record: FileRecord) -> _Version:
+    """Return a key for one version of a library: its path, size, build-id, inode and mtime. In a migration,
+    the file at a path may change between the pre-copy and the pause.
+    """
+    return record.path, record.size, record.build_id, record.ino, record.mtime_ns
+
+
+def original_path(record: FileRecord) -> str:
+    """Return the path from which the job first loaded a file, even if it has used a copy since an earlier
+    restore.
+    """
+    return match["origin"] if (match := OLD_COPY.fullmatch(record.path)) else record.path
+
+
+def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
+    """Return whether a library's whole folder is missing on this node, so that its package is not installed
+    or not mounted. A copy of the library would not help: the job would soon need the package's other files.
+    """
+    return original_path(record) == record.path and folder_gone(record.path, root)
+
+
+class LibraryCopies:
+    """Gives a job the snapshot's copies of the libraries that this node has in another version, in one
+    restore or migration. Call the methods in the order they are defined.
+
+    :param own: the incarnation's folder in the state directory, which gets the copies; for `restore --plan`
+        it need not exist.
+    """
+
+    def __init__(self, own: Path) -> None:
+        self._folder = own.resolve() / OLD_COPIES
+        self._streams: dict[_Version, str] = {}
+        self._decided: dict[_Version, tuple[FileAction, str]] = {}
+        self._made: dict[_Version, Path] = {}
+        self._supplied = False
+
+    def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
+        """Remember which libraries the snapshot has copies of, according to a tree's metadata. A migration
+        calls this more than once, and the copies of earlier calls stay available.
+        """
+        copies = metadata.get(KEY, {})
+        self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
+
+    def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
+        """Return a restore's decisions about the job's files, using the snapshot's copy of a library wherever
+        that avoids a refusal. No file is changed.
+        """
+        return [self._substitute(decision) for decision in decisions]
+
+    def _substitute(self, decision: FileDecision) -> FileDecision:
+        record, refused = decision.record, decision.act is FileAction.REFUSE
+        if refused and is_driver(record.path):
+            fix = DRIVER_FIX
+            return replace(decision, why=f"{decision.why}; {fix}")
+        version = _version(record)
+        if (
+            record.writable
+            or version not in self._streams
+            or not (refused or original_path(record) != record.path)
+        ):
+            return decision
+        if version not in self._decided:  # a migration compares contents only before its pause
+            self._decided[version] = self._decide(record)
+        return FileDecision(record, *self._decided[version])
+
+    def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
+        loaded = replace(record, path=original_path(record), carried="")
+        why = decide(loaded, inspect_file(loaded), FilePolicy.REFUSE).why.partition(";")[0]
+        if lacks_folder(record):
+            return FileAction.REFUSE, why
+        nearest = next(folder for folder in self._folder.parents if folder.exists())
+        if os.statvfs(nearest).f_flag & os.ST_NOEXEC:
+            fix = "mount it with exec, or choose another state directory"
+            return FileAction.REFUSE, f"the job needs its old copy, but {nearest} is mounted noexec: {fix}"
+        return FileAction.OLD_COPY, why
+
+    def write_copies(
+        self, decisions: Sequence[FileDecision], write_stored: WriteStoredFile, images: Path
+    ) -> None:
+        """Write the snapshot's copies of the libraries that the job needs into the incarnation's folder,
+        unless they are there already, and point criu's images at them.
+        """
+        edits = {}
+        for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
+            if (version := _version(record)) not in self._made:
+                self._supplied = True
+                self._folder.mkdir(mode=stat.S_IRWXU, exist_ok=True)
+                copy = replace(
+                    record,
+                    path=original_path(record),
+                    mode=record.mode & ~SET_ID,
+                    carried=self._streams[version],
+                )
+                # Numbered: a job's older and newer processes may have two builds from one path.
+                path = redirected_path(copy, self._folder / str(len(self._made)))
+                create(ROOT, path, copy, partial(write_stored, copy))
+                self._made[version] = path
+            edits[record.id] = ImageEdit(name=str(self._made[version]), any_size=bool(record.mode & SET_ID))
+        edit_images(images, edits)
+
+    def remove(self) -> None:
+        """Delete the library copies that this restore has written, because the job will not run."""
+        if self._supplied:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+
+def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
+    """Return a note for the user that lists the libraries for which the restored job uses the snapshot's
+    copy, and so misses this node's updates. The list is empty if there are none.
+    """
+    paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
+    what = (
+        "until it is restarted, the job runs on the snapshot's copies of these, without this node's updates"
+    )
+    return [f"{what}: {', '.join(paths)}"] if paths else []

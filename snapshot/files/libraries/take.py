@@ -1,0 +1,190 @@
+"""Copies a job's mapped libraries into its snapshot, after the pause.
+
+A library is opened through the job's /proc/PID/map_files, because its path may by now lead to a newer
+version, or to a file that the job's user may not read. A copy that can't be made is left out, since most
+restores need none.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from mmap import PROT_EXEC
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.build_ids import build_id
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.libraries.selection import MappedLibrary, choose, is_system
+from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, primary_records
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
+
+KEY = "library_copies"
+"""The key in a tree's metadata that maps each copied library's path to the name under which the snapshot
+stores it.
+"""
+
+
+class LibrarySource:
+    """An open library file with the interface through which a snapshot reads a process's memory pages. So it
+    is stored by the same code, piece by piece, without being held in memory.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._opened = os.fstat(fd)
+        self._failed = False
+        self.size = self._opened.st_size
+        self.intact = False
+        """Whether the file has been read whole, and did not change meanwhile."""
+
+    def runs(self) -> Runs:
+        return [(0, -(-self.size // STORED_PAGE) * STORED_PAGE)]
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        done = 0
+        with suppress(OSError):
+            while done < len(buffer) and (count := os.preadv(self._fd, [buffer[done:]], start + done)):
+                done += count
+        self._failed |= done != min(len(buffer), self.size - start)
+        buffer[done:] = bytes(len(buffer) - done)
+
+    def finish(self) -> None:
+        with suppress(OSError):
+            now = os.fstat(self._fd)
+            unchanged = (now.st_size, now.st_mtime_ns) == (self.size, self._opened.st_mtime_ns)
+            self.intact = unchanged and not self._failed
+        self.close()
+
+    def in_memory(self) -> FileContents:
+        """Read the whole library into memory, and close it."""
+        data = bytearray(self.size)
+        self.read_into(0, memoryview(data))
+        self.finish()
+        return FileContents([(0, bytes(data))], self.size)
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+class TakenLibraries:
+    """Copies a job's libraries during one take. Call the methods in the order they are defined."""
+
+    def __init__(self) -> None:
+        self._opened: dict[str, tuple[str, LibrarySource]] = {}
+
+    def open(
+        self, folder: Path, members: Iterable[TreeProcess], records: Sequence[FileRecord], budget: int
+    ) -> dict[str, LibrarySource]:
+        """Choose and open the libraries to store, and return them by the name that each gets in the snapshot.
+
+        :param folder: criu's images.
+        """
+        files = {r.path: r for r in primary_records(records) if not (r.writable or r.is_own_binary)}
+        paths = {r.id: r.path for r in records if r.path in files}
+        mappings: dict[str, list[tuple[int, images.Vma]]] = {}
+        for member in members:
+            for vma in images.vmas(folder, member.ns_pid):
+                if vma.status & (images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED) and vma.file_id in paths:
+                    mappings.setdefault(paths[vma.file_id], []).append((member.pid, vma))
+        mapped = [
+            MappedLibrary(
+                path, files[path].size, any(v.prot & PROT_EXEC for _, v in found), is_old_copy(path)
+            )
+            for path, found in mappings.items()
+        ]
+        for one in choose(mapped, budget):
+            if source := _open(files[one.path], mappings[one.path], one.old_copy):
+                self._opened[one.path] = f"library/{len(self._opened)}", source
+        return dict(self._opened.values())
+
+    @property
+    def copied(self) -> dict[str, str]:
+        """The name in the snapshot of each library that was read whole and did not change meanwhile, by the
+        library's path.
+        """
+        return {path: stream for path, (stream, source) in self._opened.items() if source.intact}
+
+    def metadata(self) -> dict[str, Any]:
+        return {KEY: copied} if (copied := self.copied) else {}
+
+    def close(self) -> None:
+        for _, source in self._opened.values():
+            source.close()
+
+
+def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> list[MappedLibrary]:
+    """Return the libraries that a take would copy now.
+
+    :param mappings: the mappings of the job's processes, by pid.
+    """
+    links: dict[str, str] = {}
+    code = set()
+    for pid, found in mappings.items():
+        for m in (m for m in found if m.name.startswith("/") and m.inode):
+            links.setdefault(m.name, f"{procfs.PROC}/{pid}/map_files/{m.start:x}-{m.end:x}")
+            if "x" in m.perms:
+                code.add(m.name)
+    mapped = []
+    for path, link in links.items():
+        if (path in code or is_system(path) or is_old_copy(path)) and not path.endswith(" (deleted)"):
+            with suppress(OSError):  # unmapped meanwhile
+                mapped.append(MappedLibrary(path, Path(link).stat().st_size, path in code, is_old_copy(path)))
+    return choose(mapped, budget)
+
+
+def is_old_copy(path: str) -> bool:
+    """Return whether a file is a library copy that an earlier restore wrote into an `old-libraries` folder.
+
+    That folder and its parent must both be root's, with mode 0700. The name alone proves nothing: a user can
+    create such a folder, or rename one of root's that is in a folder which the user can write.
+    """
+    with suppress(OSError):
+        if match := OLD_COPY.fullmatch(path):
+            with open_path(match["folder"]) as folder:
+                both = folder.stat, os.fstat(folder.above[-1])
+            return all((seen.st_uid, stat.S_IMODE(seen.st_mode)) == (0, stat.S_IRWXU) for seen in both)
+    return False
+
+
+def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> LibrarySource | None:
+    for fd in _candidates(record.path, mappings, old):
+        with suppress(OSError):
+            if _matches_record(record, held := Path(f"/proc/self/fd/{fd}")):
+                return LibrarySource(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+    return None
+
+
+def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> Iterator[int]:
+    """Yield O_PATH descriptors that may refer to the library which the job has mapped from `path`: first
+    through /proc/PID/map_files, then through the path. Each is closed when the next is requested.
+    """
+    for pid, vma in mappings:
+        with suppress(OSError):  # the job runs again, and may have exited or unmapped it
+            fd = os.open(f"{procfs.PROC}/{pid}/map_files/{vma.start:x}-{vma.end:x}", os.O_PATH | os.O_CLOEXEC)
+            try:
+                yield fd
+            finally:
+                os.close(fd)
+    with suppress(OSError), open_path(path) as file:
+        if old or (not file.exposed and file.stat.st_mode & stat.S_IROTH):
+            yield file.fd
+
+
+def _matches_record(record: FileRecord, file: Path) -> bool:
+    """Return whether a file is the one that the job had mapped at the snapshot."""
+    now = file.stat()
+    if not stat.S_ISREG(now.st_mode) or now.st_size != record.size:
+        return False
+    if record.build_id:
+        return build_id(file) == record.build_id
+    return (now.st_dev, now.st_ino, now.st_mtime_ns) == (record.dev, record.ino, record.mtime_ns)

@@ -1,0 +1,215 @@
+"""Finds the files of /proc and /sys in criu's images, and records them in a snapshot's metadata."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.proc_sys.cgroup_files import CgroupFile, CgroupView, of_processes
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
+
+KEY = "kernel_files"
+"""The key in a tree's metadata for the list of the files of /proc and /sys that the job holds."""
+
+TASK_PATH = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
+"""Matches a path below /proc/PID. Its groups are the pid, the thread's id if any, and the rest of
+the path.
+"""
+
+
+class KernelFileKind(StrEnum):
+    """What a file of /proc or /sys describes: the node, a process or thread of the job, or a task that is
+    gone. This decides how it is restored.
+    """
+
+    NODE = "node"
+    PROCESS = "process"
+    """A file below /proc/PID for one of the job's processes, or for pid 1 of its pid namespace."""
+    THREAD = "thread"
+    """A file below /proc/PID that describes a thread, a descriptor or a mapping of the job. In a restore it
+    does not exist yet when criu opens files, so it must be opened later.
+    """
+    ENDED = "ended"
+    """A file below /proc/PID for a process or thread that has exited, or is not part of the job."""
+
+
+@dataclass(frozen=True, slots=True)
+class KernelFile:
+    """A file of /proc or /sys that the job has open, works in, or watches with inotify."""
+
+    path: str
+    kind: KernelFileKind
+    writes: bool = False
+    folder: bool = False
+    pinned: bool = False
+    """Whether the job holds the file by more than a plain descriptor: it is mapped, in an epoll set, in
+    flight on a unix socket, or a working directory. Then only criu can restore it; the process can't open it
+    again afterwards.
+    """
+    watch: bool = False
+    denied: bool = False
+    """Whether the process that has this /proc/PID file open would be denied if it opened it again, because
+    process PID is no longer dumpable (prctl(2)).
+    """
+    group: CgroupFile | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessFd:
+    """A process's descriptor of an open file."""
+
+    ns_pid: int
+    fd: int
+    cloexec: bool
+
+
+class KernelFileImages:
+    """The files of /proc and /sys in criu's images in `folder`. :attr:`entries` is empty if there
+    are none.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.entries: list[Any] = []
+        self.files: list[tuple[Any, KernelFile]] = []
+        self.watches: list[tuple[Any, KernelFile]] = []
+        self.descriptors: dict[int, list[ProcessFd]] = defaultdict(list)
+        """The job's descriptors (pid and number) that refer to each open file, by the file's id in criu's
+        files.img.
+        """
+        data = (folder / "files.img").read_bytes()
+        if not any(
+            top[1:-1].encode() + b"/" in data for top in KERNEL_FS_PREFIXES
+        ):  # keeps a migration's pause short
+            return
+        entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+        regs = [
+            e.reg for e in entries if not e.reg.ext and absolute(e.reg.name).startswith(KERNEL_FS_PREFIXES)
+        ]
+        handles = [w.f_handle for e in entries for w in e.ify.wd]
+        handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_FS_PREFIXES)]
+        if not (regs or handles):
+            return
+        self.entries = entries
+        tasks = images.tasks(folder)
+        threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
+        fds, pinned = self._read_tasks(folder)
+        for reg in regs:
+            path = absolute(reg.name)
+            below = match[3] or "" if (match := TASK_PATH.fullmatch(path)) else ""
+            if below.startswith("net/") and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
+                path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
+            held = KernelFile(
+                path,
+                kind_of(path, threads, fds),
+                writes=reg.flags & images.O_ACCMODE != os.O_RDONLY,
+                folder=stat.S_ISDIR(reg.mode),
+                pinned=reg.id in pinned or reg.id not in self.descriptors,
+                denied=self._is_denied(folder, reg, threads),
+            )
+            self.files.append((reg, held))
+        for handle in handles:
+            path = os.fsdecode(handle.path)
+            self.watches.append((handle, KernelFile(path, kind_of(path, threads, fds), watch=True)))
+
+    def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
+        """Return whether a process that has a /proc/PID file open would be denied if it opened it again,
+        because process PID is not dumpable. The /proc files of such a process belong to root, and no other
+        unprivileged process passes their ptrace check (proc_pid(5)).
+        """
+        match = TASK_PATH.fullmatch(absolute(reg.name))
+        process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
+        if (
+            not (mm := folder / f"mm-{process}.img").exists()
+            or images.load(mm, "mm", "mm_entry")[0].dumpable == 1
+        ):
+            return False
+        open_to_all = reg.mode & stat.S_IROTH and reg.flags & images.O_ACCMODE == os.O_RDONLY
+        holders = {d.ns_pid for d in self.descriptors.get(reg.id, ())} - ({process} if open_to_all else set())
+        cores = (images.load(folder / f"core-{pid}.img", "core", "core_entry")[0] for pid in holders)
+        return any(core.thread_core.creds.fsuid for core in cores)
+
+    def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
+        """Read two things from criu's images: the descriptor numbers of each process, by pid; and criu's ids
+        of the files that are mapped or in an epoll set.
+        """
+        polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
+        fds, pinned = {}, set()
+        for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
+            table = images.descriptors(folder, pid)
+            targets = {fd for one in table for fd in polled.get(one.id, ())}
+            fds[pid] = {one.fd for one in table}
+            pinned |= {one.id for one in table if one.fd in targets}
+            of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+            pinned |= {vma.file_id for vma in images.vmas(folder, pid) if vma.status & of_files}
+            for one in table:
+                self.descriptors[one.id].append(ProcessFd(pid, one.fd, bool(one.flags & 1)))
+        return fds, pinned
+
+
+def kind_of(
+    path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]
+) -> KernelFileKind:
+    """Return what a path of /proc or /sys describes: the node, a process or thread of the job, or a task that
+    is gone.
+
+    :param threads, fds: the thread ids and descriptor numbers of the job's processes, by pid.
+    """
+    if not (match := TASK_PATH.fullmatch(path)):
+        return KernelFileKind.NODE
+    pid, name = int(match[1]), match[3] or ""
+    tid = int(match[2] or pid)
+    process = next((leader for leader, tids in threads.items() if pid in tids), 0)
+    if tid not in threads.get(process, ()):
+        return KernelFileKind.ENDED
+    top, _, below = name.partition("/")
+    if top in ("fd", "fdinfo") and below:
+        return KernelFileKind.THREAD if below in map(str, fds.get(process, ())) else KernelFileKind.ENDED
+    return (
+        KernelFileKind.PROCESS
+        if process == pid == tid and not (top == "map_files" and below)
+        else KernelFileKind.THREAD
+    )
+
+
+def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[KernelFile]:
+    """List the files of /proc and /sys that the job holds, for a take to record.
+
+    :param root: the cgroups of the job's root process.
+    :param pids: the job's processes, which may be in other cgroups.
+    """
+    found = KernelFileImages(folder)
+    different = dict.fromkeys(held for _, held in (*found.files, *found.watches))
+    others = of_processes(pids).memberships if different else ()
+    groups = replace(root, memberships=(*root.memberships, *others))
+    return [replace(held, group=groups.locate(held.path)) for held in different]
+
+
+def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
+    def plain(held: KernelFile) -> dict[str, Any]:
+        return {name: value for name, value in asdict(held).items() if value} | {"kind": held.kind.value}
+
+    return {KEY: [plain(held) for held in files]} if files else {}
+
+
+def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
+    """Read the job's files of /proc and /sys from a tree's metadata. Snapshots of older releases
+    have none.
+    """
+    return [
+        KernelFile(
+            **one
+            | {
+                "kind": KernelFileKind(one["kind"]),
+                "group": CgroupFile(**one["group"]) if "group" in one else None,
+            }
+        )
+        for one in metadata.get(KEY, ())
+    ]

@@ -1,0 +1,221 @@
+"""Restores the files of /proc and /sys that a job had open. It points criu's images at the corresponding
+files of this node, and makes the restored processes open those that criu can't open for them.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.proc_sys import open_files as held_files
+from cw_snapshot.snapshot.files.proc_sys.local_view import LocalKernelView
+from cw_snapshot.snapshot.files.proc_sys.open_files import (
+    TASK_PATH,
+    KernelFile,
+    KernelFileImages,
+    KernelFileKind,
+)
+from cw_snapshot.snapshot.files.proc_sys.rules import (
+    UNPRIVILEGED_TASK_FILE,
+    KernelFileAction,
+    KernelFileDecision,
+    decide,
+)
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.native import program
+
+CODE = "kernel-file"
+_REFUSALS = {
+    KernelFileAction.REFUSE: (
+        CODE,
+        "the job holds a file of /proc or /sys that can't be opened for it on this node",
+        "restore it on a node, and in a control group, where its owner can open this file",
+    ),
+    KernelFileAction.CONSENT: (
+        "needs-trust",
+        "the job holds a file of /proc or /sys that only root could open for it",
+        "have root use `restore --trust`",
+    ),
+}
+_PROCFS = 2
+"""The value of `remap_type` in criu's images that marks an open /proc file of an exited process
+(criu/images/remap-file-path.proto).
+"""
+_REMAP_HEAD = bytes.fromhex("19435654 54391359")
+"""The first bytes of criu's image remap-fpath.img: IMG_COMMON_MAGIC and REMAP_FPATH_MAGIC
+(criu/include/magic.h).
+"""
+_NO_TASK = "/proc/0"
+
+
+class KernelFileNotOpenedError(CwError):
+    """Process {pid} of the restored job could not open a file of /proc or /sys again; nothing of it runs.
+
+    Fix: give the job's user access to that file on this node. If root had opened it for the job, use
+    `restore --trust`.
+    """
+
+    code = "kernel-file-not-opened"
+    exit_code = ExitCode.ABORTED
+
+
+def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
+    """Return a refusal for each file of /proc or /sys that can't be restored. A file that is only watched
+    with inotify causes none: the job sees a deletion instead.
+    """
+    lines = {
+        (d.act, f"{d.held.path}: {d.text}"): None
+        for d in decisions
+        if d.act in _REFUSALS and not d.held.watch
+    }
+    return [
+        Finding(_REFUSALS[act][0], Severity.REFUSAL, _REFUSALS[act][1], line, _REFUSALS[act][2])
+        for act, line in lines
+    ]
+
+
+class RestoredKernelFiles:
+    """Restores one tree's files of /proc and /sys. Call the methods in the order they are defined, and the
+    first two in the job's network namespace.
+
+    :param root, owner: the job's root folder, and its owner's uid.
+    :param trust: `restore --trust`: the job may keep files that only root could open for it.
+    """
+
+    def __init__(self, metadata: Mapping[str, Any], root: Root, owner: int, *, trust: bool) -> None:
+        self._recorded = held_files.from_metadata(metadata)
+        self._node = LocalKernelView(root, owner, os.getpid())
+        self._trust = trust
+        self.deferred: dict[int, list[str]] = defaultdict(list)
+        """The files of /proc and /sys that each restored process must open itself, by its pid in criu's
+        images. They are kept as arguments for cw-reopen, our program that makes it do so.
+        """
+
+    def plan(self) -> list[Finding]:
+        """Return a refusal for each file of /proc or /sys in the snapshot's metadata that can't be restored
+        on this node. Nothing is changed.
+        """
+        return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
+
+    def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
+        """Point the files of /proc and /sys in criu's images at their counterparts on this node, and return a
+        refusal for each that can't be restored. Unlike :meth:`plan`, it checks the files that criu will
+        really open, not the list in the snapshot's metadata.
+        """
+        found, decisions = KernelFileImages(folder), []
+        groups = {held.path: held.group for held in self._recorded}
+
+        def decided(held: KernelFile) -> KernelFileDecision:
+            decisions.append(
+                decide(replace(held, group=groups.get(held.path)), self._node, trust=self._trust)
+            )
+            return decisions[-1]
+
+        for handle, held in found.watches:
+            decision = decided(held)
+            if decision.act is not KernelFileAction.OPEN or decision.path != held.path:
+                handle.path = decision.path if decision.act is KernelFileAction.OPEN else _NO_TASK + held.path
+        for reg, held in found.files:
+            decision = decided(held)
+            if decision.act is KernelFileAction.OPEN and decision.path != held.path:
+                reg.name = decision.path
+            elif decision.act in (KernelFileAction.REOPEN, KernelFileAction.CONSTANT):
+                self._defer(reg, decision, found)
+        _store(folder, found)
+        notes += [
+            f"this control group has no {d.path}: the job's descriptor of it reads {d.text.strip()!r}, and "
+            "won't follow later changes"
+            for d in decisions
+            if d.act is KernelFileAction.CONSTANT and not d.held.watch
+        ]
+        return findings(decisions)
+
+    def _defer(self, reg: Any, decision: KernelFileDecision, found: KernelFileImages) -> None:
+        for one in found.descriptors[reg.id]:
+            flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
+            numbers = map(str, (one.fd, flags, reg.pos))
+            self.deferred[one.ns_pid] += *numbers, decision.path, decision.text
+        reg.name, reg.flags, reg.pos = os.devnull, os.O_RDONLY, 0
+
+    def reopen(self, stopped: Tree, limit: timedelta) -> None:
+        """Make the restored processes open the files of /proc and /sys that criu could not, or must not, open
+        for them. Call it when criu has detached and left them stopped.
+        """
+        pids = {member.ns_pid: member.pid for member in stopped.members}
+        for ns_pid, words in self.deferred.items():
+            pid = pids[ns_pid]
+            code = [m for m in procfs.mappings(pid) if m.private and "x" in m.perms]
+            stub = min(code, key=lambda mapping: not mapping.name.startswith("/")).start
+            command = [program("cw-reopen"), str(pid), str(stub), *words]
+            try:
+                subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
+            except subprocess.SubprocessError as error:
+                errors = os.fsdecode(getattr(error, "stderr", None) or b"").splitlines()
+                raise KernelFileNotOpenedError(pid=ns_pid, evidence=errors or [str(error)]) from error
+
+
+def for_plain_criu(folder: Path) -> list[KernelFile]:
+    """Adapt the files of /proc and /sys in criu's images for an export to plain criu, making only the edits
+    that do not depend on the node. Returns the files that criu will open.
+    """
+    _store(folder, found := KernelFileImages(folder))
+    return [held for _, held in found.files if held.kind is not KernelFileKind.ENDED]
+
+
+def _store(folder: Path, found: KernelFileImages) -> None:
+    if not found.entries:
+        return
+    for reg, _ in found.files:  # sizes and modes differ between kernels and groups
+        reg.ClearField("size")
+        if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
+            reg.ClearField("mode")
+    if remaps := list(
+        _remap_to_dead_process(folder, [pair for pair in found.files if pair[1].kind is KernelFileKind.ENDED])
+    ):
+        if not (path := folder / "remap-fpath.img").exists():
+            path.write_bytes(_REMAP_HEAD)
+        images.store(path, [*images.load(path, "remap_file_path", "remap_file_path_entry"), *remaps])
+    images.store(folder / "files.img", found.entries)
+
+
+def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]) -> Iterator[Any]:
+    """Make criu restore the job's open /proc files of exited tasks, and yield the entries for remap-fpath.img
+    that request this.
+
+    For each, criu creates a short-lived process and opens that one's file (criu/files-reg.c,
+    collect_remap_dead_process). That process runs as root and has no threads or descriptors, so any path that
+    is privileged or would not exist is replaced with its `stat`.
+    """
+    tasks = images.tasks(folder) if files else []
+    used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
+    spare = next(pid for pid in count(2) if pid not in used)
+    for reg, held in files:
+        match = TASK_PATH.fullmatch(held.path)
+        assert match is not None
+        pid, name = int(match[2] or match[1]), match[3] or ""
+        pid = pid if pid and pid not in used else spare
+        name = (
+            ""
+            if held.folder
+            else name
+            if UNPRIVILEGED_TASK_FILE.fullmatch(name) and "/" not in name
+            else "stat"
+        )
+        reg.name, reg.pos = f"/proc/{pid}/{name}".rstrip("/"), 0
+        reg.flags &= ~images.O_ACCMODE
+        yield images.message("remap_file_path", "remap_file_path_entry")(
+            orig_id=reg.id, remap_id=pid, remap_type=_PROCFS
+        )

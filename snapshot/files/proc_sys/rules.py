@@ -1,0 +1,155 @@
+"""Decides how each file of /proc or /sys is restored. No I/O: a :class:`KernelView` answers the questions."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import Path
+from typing import Protocol
+
+from cw_snapshot.snapshot.files.proc_sys import cgroup_files
+from cw_snapshot.snapshot.files.proc_sys.cgroup_files import CgroupView
+from cw_snapshot.snapshot.files.proc_sys.open_files import TASK_PATH, KernelFile, KernelFileKind
+
+UNPRIVILEGED_TASK_FILE = re.compile(r"stat|statm|status|schedstat|cgroup|mountinfo|mounts|limits|comm|net/.*")
+_UNPRIVILEGED_FILE = re.compile(
+    r"/sys/(?!kernel/(debug|tracing|security)/|.*/config$).*"
+    r"|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|vmstat|diskstats|pressure/\w+)"
+)
+"""Matches the node-wide files of /proc and /sys that read the same whoever opened them, so that criu may open
+them as root for any job. With other files, the job would gain root's rights through the descriptor.
+"""
+_CLASS_DEVICE = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|drm)/([^/]+)(/.*|)")
+"""Matches the devices that programs know by their name in /sys/class. Their path below /sys/devices differs
+between nodes.
+"""
+_NOT_DUMPABLE = "its process has stopped being dumpable, so the job could not open it again"
+
+
+class KernelFileAction(Enum):
+    OPEN = auto()
+    """criu opens the file for the job, as root."""
+    REOPEN = auto()
+    """The restored process is made to open the file itself, with its own rights, before it resumes."""
+    CONSTANT = auto()
+    """The job had a cgroup limit file such as `cpu.max` open, which this node lacks. It gets a substitute
+    file whose fixed text states the limit that applies here.
+    """
+    END = auto()
+    """The file belonged to a task that has exited or is outside the job; it is restored as a /proc file of an
+    exited process.
+    """
+    CONSENT = auto()
+    """The job's owner could not open this file of /proc or /sys, so the restore is refused unless root passes
+    `--trust`.
+    """
+    REFUSE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class KernelFileDecision:
+    held: KernelFile
+    act: KernelFileAction
+    path: str = ""
+    text: str = ""
+    """The contents of the substitute that the job gets for a missing cgroup file (CONSTANT), or why the file
+    needs `--trust` (CONSENT) or is refused (REFUSE).
+    """
+
+
+class KernelView(Protocol):
+    """Answers questions about /proc and /sys as the restored job will see them."""
+
+    @property
+    def groups(self) -> CgroupView: ...
+
+    @property
+    def privileged(self) -> bool:
+        """Whether the job's owner is root on the node, outside any container, so that criu may open any file
+        of /proc or /sys for the job.
+        """
+
+    def why_missing(self, path: str) -> str:
+        """Return why a path can't be found, or "" if it exists."""
+
+    def why_denied(self, path: str, *, writes: bool) -> str:
+        """Return why the job's owner may not open a path, or "" if they may."""
+
+    def read(self, path: Path) -> str | None: ...
+
+    def device(self, kind: str, name: str) -> str:
+        """Return the target of the link /sys/class/KIND/NAME, or ""."""
+
+
+def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> KernelFileDecision:
+    """Decide how to restore one file of /proc or /sys that the job had open.
+
+    :param trust: root has passed `restore --trust`: criu may open the file even if the job's owner may not,
+        provided that its path is the same as at the snapshot.
+    """
+    if os.path.normpath(held.path) != held.path:
+        return KernelFileDecision(held, KernelFileAction.REFUSE, text="its path is not normalized")
+    if held.kind is KernelFileKind.ENDED:
+        return KernelFileDecision(held, KernelFileAction.END)
+    task = TASK_PATH.fullmatch(held.path)
+    name = (task[3] or "") if task else ""
+    path = held.path
+    if not task or name.startswith("net/"):
+        places = [f"/proc/thread-self/{name}"] if task else _candidate_paths(held, node)
+        if not (here := next((place for place in places if not node.why_missing(place)), "")):
+            return _decide_missing(held, node, places)
+        path = path if task else here
+        trust &= path == held.path
+        if why := node.why_denied(here, writes=held.writes):
+            if not (node.privileged or trust) and path == held.path:
+                return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
+            if not trust:
+                return KernelFileDecision(held, KernelFileAction.REFUSE, text=f"it is {path} here, and {why}")
+    plain = (
+        held.folder or UNPRIVILEGED_TASK_FILE.fullmatch(name)
+        if task
+        else held.folder or _UNPRIVILEGED_FILE.fullmatch(path)
+    )
+    denied = held.denied and (held.writes or not UNPRIVILEGED_TASK_FILE.fullmatch(name))
+    if held.kind is KernelFileKind.THREAD:
+        if denied:
+            return KernelFileDecision(held, KernelFileAction.REFUSE, text=_NOT_DUMPABLE)
+        if held.pinned:
+            return KernelFileDecision(
+                held, KernelFileAction.REFUSE, text="a thread's file can only come back as a plain descriptor"
+            )
+        return KernelFileDecision(held, KernelFileAction.REOPEN, path)
+    if node.privileged or trust or held.watch or (plain and not held.writes):
+        return KernelFileDecision(held, KernelFileAction.OPEN, path)
+    if denied:
+        return KernelFileDecision(held, KernelFileAction.CONSENT, text=_NOT_DUMPABLE)
+    if held.pinned:
+        return KernelFileDecision(
+            held,
+            KernelFileAction.CONSENT,
+            text="it is mapped or polled, and would be opened with root's rights",
+        )
+    return KernelFileDecision(held, KernelFileAction.REOPEN, path)
+
+
+def _candidate_paths(held: KernelFile, node: KernelView) -> list[str]:
+    if held.group:
+        return [*map(str, cgroup_files.candidates(held.group, node.groups))]
+    if (match := _CLASS_DEVICE.fullmatch(held.path)) and (device := node.device(match[1], match[2])):
+        return [held.path, device + match[3]]
+    return [held.path]
+
+
+def _decide_missing(held: KernelFile, node: KernelView, places: list[str]) -> KernelFileDecision:
+    if not held.group:
+        return KernelFileDecision(held, KernelFileAction.REFUSE, text=node.why_missing(places[0]))
+    if not (held.writes or held.pinned) and (
+        text := cgroup_files.limit_text(held.group, node.groups, node.read)
+    ):
+        return KernelFileDecision(held, KernelFileAction.CONSTANT, held.group.name, text)
+    where = f"there is no {places[0]}" if places else f"cgroup v{held.group.version} is not mounted for it"
+    return KernelFileDecision(
+        held, KernelFileAction.REFUSE, text=f"it is a file of the job's control group, and {where}"
+    )

@@ -1,0 +1,213 @@
+"""Sends commands to libcwnccl.so, our wrapper of NCCL, in the processes of a tree
+(docs/internals/nccl-library.md).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.kernel.procfs import PROC
+
+NcclStatus = dict[str, Any]
+
+_KIND = "nccl"
+_ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
+_KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
+_FIELDS = {
+    "state": str,
+    "why": str,
+    "busy": bool,
+    "comms": list,
+    "counts": dict,
+    "refusals": list,
+    "verbs": bool,
+}
+_NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": str}
+"""The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
+status.
+"""
+_OPTIONAL_FIELDS = {"why_no_rdma": str}
+"""The fields that still later versions have added, each by itself."""
+POLL_SECONDS = 0.01
+_LONGEST_POLL_SECONDS = 0.2
+
+
+class NcclFailedError(CwError):
+    """NCCL's communicators in process {pid} could not be destroyed for the take: {why}
+
+    Fix: see the job's log, with NCCL_DEBUG=WARN; then take again. If a rank has exited, stop the job and
+    restore its last snapshot.
+    """
+
+    code = "nccl-failed"
+    exit_code = ExitCode.ABORTED
+
+
+def validate_status(answer: NcclStatus) -> NcclStatus:
+    """Validate the status that our NCCL wrapper in a process has reported, and return its known fields. A job
+    can answer anything, and parts of its answer go into commands to other processes.
+
+    :raises ValueError: the answer is not a status of libcwnccl.so.
+    """
+    fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
+    fields = fields | {name: kind for name, kind in _OPTIONAL_FIELDS.items() if name in answer}
+    with suppress(AttributeError, KeyError, TypeError):
+        if (
+            answer["version"] == 1
+            and all(isinstance(answer[name], kind) for name, kind in fields.items())
+            and all(isinstance(value, str) for value in answer.get("settings", {}).values())
+            and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
+            and all(
+                _ID.fullmatch(comm["id"])
+                and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
+                and type(comm["rank"]) is type(comm["size"]) is int
+                for comm in answer["comms"]
+            )
+        ):
+            return {name: answer[name] for name in fields}
+    raise ValueError("its answer is not that of a libcwnccl.so which this version knows")
+
+
+def settings_of(status: NcclStatus) -> Mapping[str, str]:
+    """Return NCCL's environment variables in a process. An older version of our libcwnccl.so does not report
+    them: then return those that the process started with.
+    """
+    if "settings" in status:
+        return dict(status["settings"])
+    return initial_environment(status["pid"])
+
+
+def initial_environment(pid: int) -> dict[str, str]:
+    """Return the environment that a process started with; nothing if it has exited."""
+    with suppress(OSError):
+        words = os.fsdecode((PROC / str(pid) / "environ").read_bytes()).split("\0")
+        return dict(word.split("=", 1) for word in words if "=" in word)
+    return {}
+
+
+class NcclRanks:
+    """Sends commands to those processes among `pids` that have created an NCCL communicator through
+    libcwnccl.so, our wrapper of NCCL.
+    """
+
+    def __init__(self, pids: Iterable[int]) -> None:
+        # Parents come first. A child that has just been forked still holds its parent's socket.
+        owners: dict[str, int] = {}
+        for pid in pids:
+            if name := plugin_control.control_socket(pid, _KIND):
+                owners.setdefault(name, pid)
+        self.pids = list(owners.values())
+
+    def send(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[NcclStatus]:
+        """Send a command to our NCCL wrapper in each process, followed by that process's `values` as
+        NAME=VALUE words, and return the status that each reports.
+
+        :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
+        """
+        return [
+            _request(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
+            for pid, own in zip(self.pids, values or [{}] * len(self.pids), strict=True)
+        ]
+
+    def try_send(self, command: str) -> list[NcclStatus]:
+        """Send a command to our NCCL wrapper in each process, and return the status that each reports. Never
+        raises: a process that refuses or does not answer gets the state `silent`, or `gone` if it has exited.
+        """
+        return [_try_request(pid, command) for pid in self.pids]
+
+    @contextmanager
+    def lease_renewed(self, every: timedelta) -> Iterator[None]:
+        """Keep telling the paused ranks to stay paused, until the block ends. Without these renewals they
+        resume by themselves after a time.
+        """
+        over = threading.Event()
+
+        def renew() -> None:
+            while not over.wait(every.total_seconds()):
+                self.try_send("renew")
+
+        thread = threading.Thread(target=renew, name="lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+    def resume(self, limit: timedelta) -> list[NcclStatus]:
+        """Tell our NCCL wrapper in each rank to let the job's NCCL calls continue, after recreating any
+        communicators that were destroyed. Returns the status reports of the ranks that are not running again
+        within `limit`.
+        """
+        left: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
+        for _ in polls(limit):
+            left = [s for old in left if (s := _try_request(old["pid"], "resume"))["state"] != "running"]
+            states = {status["state"] for status in left}
+            if "lost" in states or states <= {"gone"}:
+                break
+        return left
+
+    def readdress(
+        self, own: Mapping[str, str], peers: Mapping[str, str], endpoints: Mapping[str, str]
+    ) -> None:
+        """Tell NCCL and our net plugin the new addresses of their node and their peers, after a restore.
+
+        The arguments map old addresses to new ones, like those of an
+        :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
+        """
+        self.send(
+            "move",
+            [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
+            * len(self.pids),
+        )
+        for pid in self.pids:
+            if plugin_control.request(pid, "quiesce") is not None:
+                plugin_control.request(pid, "resume")  # finds this node's NICs
+
+
+def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
+    return {"/".join(old.rsplit(":", 1)): new for old, new in endpoints.items()}
+
+
+def describe_statuses(statuses: Iterable[NcclStatus]) -> list[str]:
+    return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
+
+
+def polls(limit: timedelta) -> Iterator[None]:
+    """Drive a polling loop: yield at once, and then after each sleep, until `limit` has passed. The sleep
+    grows to a tenth of the time waited, so that a long wait costs few polls.
+    """
+    begun = time.monotonic()
+    yield
+    while (waited := time.monotonic() - begun) < limit.total_seconds():
+        time.sleep(min(max(POLL_SECONDS, waited / 10), _LONGEST_POLL_SECONDS))
+        yield
+
+
+def _try_request(pid: int, line: str) -> NcclStatus:
+    try:
+        return _request(pid, line)
+    except NcclFailedError as error:
+        state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
+        return {"pid": pid, "state": state, "why": error.fields["why"]}
+
+
+def _request(pid: int, line: str) -> NcclStatus:
+    try:
+        answer = plugin_control.request(pid, line, kind=_KIND)
+        if answer is None:
+            raise ValueError("it has exited")
+        return {**validate_status(answer), "pid": pid}
+    except CwError as error:
+        raise NcclFailedError(pid=pid, why=error.fields["why"]) from error
+    except ValueError as error:
+        raise NcclFailedError(pid=pid, why=str(error)) from error

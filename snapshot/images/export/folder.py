@@ -1,0 +1,187 @@
+"""Exporting a tree's images to a folder that plain criu restores without cw-snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.criu import images, orphans
+from cw_snapshot.snapshot.files.access import access_modes, recreated_files
+from cw_snapshot.snapshot.files.job_log import log_pipe
+from cw_snapshot.snapshot.files.libraries.restore import original_path
+from cw_snapshot.snapshot.files.libraries.take import KEY
+from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFileKind
+from cw_snapshot.snapshot.files.proc_sys.restore import for_plain_criu
+from cw_snapshot.snapshot.files.records import FileRecord, primary_records
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, edit_images
+from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.images.edits import large_mappings, repairs
+from cw_snapshot.snapshot.images.edits.skeleton import (
+    append_to_log,
+    clear_death_signal,
+    mark_running,
+    outside_pipes,
+    pid_floor,
+    used_pids,
+)
+from cw_snapshot.snapshot.images.export.pages import PagesImage, add_memory
+from cw_snapshot.snapshot.images.export.script import (
+    CARRIED,
+    LOCK,
+    ExportedTree,
+    carried_name,
+    instructions,
+    script,
+)
+from cw_snapshot.snapshot.images.metadata import platform_info, privileges
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.memory import family_images
+from cw_snapshot.snapshot.network import lock as network_lock
+from cw_snapshot.snapshot.network.unix import datagram_peers
+
+
+class NotExportableError(CwError):
+    """This snapshot can't be exported for plain criu: {why}.
+
+    Fix: {advice}.
+    """
+
+    code = "not-exportable"
+    exit_code = ExitCode.REFUSED
+
+
+class CriuExport:
+    """Writes the export folder of one tree. Call the methods in the order they are defined.
+
+    :param folder: new, of mode 0700.
+    :param metadata: what :func:`cw_snapshot.snapshot.images.metadata.describe.metadata` wrote at the take.
+    """
+
+    def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
+        self._folder = folder
+        self._metadata = metadata
+        files, copies = [FileRecord.from_json(record) for record in metadata["files"]], metadata.get(KEY, {})
+        self._old = [
+            replace(f, carried=copies[f.path])
+            for f in files
+            if f.path in copies and original_path(f) != f.path
+        ]
+        """The records of shared libraries that the job maps from private copies, which an earlier restore
+        made because its machine lacked the right version. No other machine has those paths, so the export
+        includes the files.
+        """
+        self._files = [f for f in files if f.id not in {old.id for old in self._old}]
+
+    def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
+        """Create an empty file in the export folder for each of criu's images and each of the job's stored
+        files. Return a writer for each, keyed by its name in the snapshot; `streams` maps those names to
+        sizes. The caller closes the writers.
+
+        :raises NotExportableError: plain criu would restore a damaged job.
+        """
+        if (size := platform_info.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
+            raise NotExportableError(
+                why=f"its pages have {size} bytes", advice="export it on a machine with that page size"
+            )
+        if any(name.startswith("image/sve-") for name in streams):
+            raise NotExportableError(
+                why="criu would lose the SVE registers that its threads were using",
+                advice="restore it with `cw-snapshot restore`",
+            )
+        if "arenas" in self._metadata.get("gpu", {}):
+            raise NotExportableError(
+                why="its GPU memory is not in criu's images",
+                advice="restore it with `cw-snapshot restore`, or take the job without `gpu_custom_storage`",
+            )
+        carried = (f for f in (*self._files, *self._old) if f.carried)
+        places = {f.carried: self._folder / CARRIED / carried_name(f) for f in carried}
+        for name in streams:
+            kind, _, file_name = name.partition("/")
+            if kind == "image":
+                places[name] = self._folder / Path(file_name).name
+            elif kind == family_images.FOLDER:
+                places[name] = self._folder / kind / Path(file_name).name
+        for folder in {path.parent for path in places.values()}:
+            folder.mkdir(mode=0o700, exist_ok=True)
+        family_images.link(self._folder)
+        return {name: FileSink(path, streams[name]) for name, path in places.items()}
+
+    def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
+        """Return an object that writes a process's pages into its exported criu image. The caller
+        closes it.
+        """
+        return add_memory(self._folder, ns_pid, data, zeros)
+
+    def finish(self, title: str, user: str | None) -> None:
+        """Adapt the images for plain criu, and write the restore script and instructions.
+
+        :param title: says which job, snapshot and node it is.
+        :param user: the user that `run` started the job as; see :func:`privileges.owner_of`.
+        """
+        folder, metadata = self._folder, self._metadata
+        if pids := orphans.misparented_by_plain_criu(folder):
+            raise NotExportableError(
+                why=f"criu would give the job's background helper with pid {pids[0]} another parent",
+                advice="restore it with `cw-snapshot restore`",
+            )
+        if log_pipe.is_watched_by_epoll(folder, metadata.get(access_modes.GIVEN, ())):
+            raise NotExportableError(
+                why="the job watches its stdout with epoll, and plain criu would make that a file",
+                advice="restore it with `cw-snapshot restore`",
+            )
+        kernel_s = for_plain_criu(folder)
+        if late := [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]:
+            raise NotExportableError(
+                why=f"criu can't open {late[0]} again", advice="restore it with `cw-snapshot restore`"
+            )
+        grows = {f.path for f in primary_records(self._files) if f.writable and f.append}
+        edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
+        self._point_at_old_libraries()
+        repairs.before_export(folder)
+        large_mappings.skip_reservation(folder)
+        clear_death_signal(folder)
+        mark_running(folder, metadata["stopped_before"])
+        pipes = outside_pipes(folder, metadata["stdio"])
+        append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
+        used = used_pids(folder)
+        connections = list(network_lock.connections(folder))
+        table = network_lock.table_name(images.run_id(folder)) if connections else ""
+        if table:
+            _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)
+        owner = privileges.owner_of(metadata, user)
+        asked = privileges.needed_by_images(folder, owner)
+        tree = ExportedTree(
+            title,
+            metadata,
+            self._files,
+            pipes,
+            pid_floor(used, procfs.pid_max()),
+            table,
+            owner,
+            asked,
+            datagram_peers.paths(folder),
+            recreated_files.folders(folder, owner) if owner else (),
+        )
+        _write(folder / "RESTORE.md", instructions(tree), 0o600)
+        _write(folder / "restore.sh", script(tree), 0o700)
+
+    def _point_at_old_libraries(self) -> None:
+        """Make criu's images refer to the exported copies of the job's libraries by paths below /proc/1/cwd,
+        so that the export folder can be moved. In the restore script, criu is pid 1 of the job's pid
+        namespace, and has that folder as its working directory.
+        """
+        edits = {}
+        for record in self._old:
+            copy = f"{CARRIED}/{carried_name(record)}"
+            (self._folder / copy).chmod(record.mode & 0o555)
+            edits[record.id] = ImageEdit(name=f"/proc/1/cwd/{copy}", any_size=True)
+        edit_images(self._folder, edits)
+
+
+def _write(path: Path, data: bytes, mode: int) -> None:
+    path.write_bytes(data)
+    path.chmod(mode)

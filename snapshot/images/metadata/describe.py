@@ -1,0 +1,261 @@
+"""Building the metadata that a snapshot's manifest stores about a tree, for `show` and for a restore."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import os
+import struct
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.criu.binary import Criu
+from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files.access import access_modes
+from cw_snapshot.snapshot.files.job_log import log_pipe
+from cw_snapshot.snapshot.files.proc_sys import cgroup_files, open_files
+from cw_snapshot.snapshot.files.records import FileRecord, directories
+from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
+from cw_snapshot.snapshot.images.metadata import platform_info, privileges
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.net import queues
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
+from cw_snapshot.snapshot.memory.families import ForkFamily
+
+SCHEMA = "cw-snapshot/tree/1"
+CONTAINER_SCHEMA = "cw-snapshot/tree/2"
+"""The format version in the metadata of a tree that ran in a container. Old releases, which would restore
+such a tree on the host, don't know it and refuse.
+"""
+BEGAN = "CW_JOB_BEGAN"
+"""The environment variable in which a restored job's cw-init keeps the time when the job first started, which
+/proc no longer shows.
+"""
+
+_TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
+"""The names of TCP states by their numbers (include/net/tcp_states.h)."""
+
+
+def process_metadata(member: TreeProcess) -> dict[str, Any]:
+    """Return what the snapshot's metadata records about one running process: its name, command line,
+    environment, uid, thread count and resident size. Reading them from /proc is slow, so call it before the
+    pause.
+    """
+    base = Path(f"/proc/{member.pid}")
+    status = procfs.status(member.pid)
+    return {
+        "pid": member.ns_pid,
+        "comm": procfs.read_stat(member.pid).comm,
+        "cmdline": read_proc_strings(base / "cmdline"),
+        "environment": read_proc_strings(base / "environ"),
+        "uid": int(status["Uid"].split()[0]),
+        "threads": int(status["Threads"]),
+        "rss_bytes": int(status.get("VmRSS", "0 kB").split()[0]) * 1024,
+    }
+
+
+def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[str, Any]:
+    """Return a process's pid, name, uid and thread count from criu's images. This is for a process that
+    started after we had read the others from /proc, just before the pause.
+    """
+    facts: dict[str, Any] = {"pid": task.ns_pid}
+    if images.has_memory(folder, task.ns_pid):
+        (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
+        comm = core.tc.comm  # bytes if the kernel truncated the name inside a character
+        if isinstance(comm, bytes):
+            comm = comm.decode(errors="replace")
+        facts |= {"comm": comm, "uid": core.thread_core.creds.uid, "threads": len(task.threads)}
+    return facts
+
+
+def read_proc_strings(path: Path) -> list[str]:
+    """Return the NUL-separated words of a file in /proc; none if the process has exited."""
+    try:
+        return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
+    except OSError:
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class RootProcessInfo:
+    """What a take needs to know about the root process of a tree."""
+
+    shell_job: bool
+    """True if the tree's root process is no session leader, as after a plain `python train.py &`. criu then
+    needs its option `--shell-job`.
+    """
+    stdio: dict[str, str]
+    """Where the root process's descriptors 0, 1 and 2 lead, as their links in /proc/PID/fd read."""
+    began: float
+    """When the job's first incarnation started, in seconds since 1970."""
+    uid: int
+    tmpdir: str
+    cgroups: cgroup_files.CgroupView = cgroup_files.CgroupView()  # noqa: RUF009 (frozen)
+    """The cgroups of the tree's root process. They are read before the pause, in case the job exits right
+    after it.
+    """
+    given: tuple[str, ...] = ()
+    """The paths of the files that the superuser opened as the job's stdin, stdout or stderr. A restore
+    reopens them even if the job's owner could not.
+    """
+    log: log_pipe.LogPipe | None = None
+    """The pipe through which the job's output goes to cw-init and on to the log file; None if there is none.
+    :attr:`stdio` names the log file in place of this pipe.
+    """
+
+
+def root_process_info(root: TreeProcess) -> RootProcessInfo:
+    stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
+    if log := log_pipe.of_root(root.pid):
+        stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
+    stat = procfs.read_stat(root.pid)
+    since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
+    began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
+    began -= 0.02  # file times lag the clock by up to a tick (time(7))
+    with suppress(ValueError):
+        began = min(began, int(_variable(stat.ppid, BEGAN)))
+    uid = int(procfs.status(root.pid)["Uid"].split()[0])
+    tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
+    given = access_modes.given_streams(
+        stdio, _init_line(stat.ppid), _variable(stat.ppid, access_modes.GIVEN_VARIABLE)
+    )
+    cgroups = cgroup_files.of_processes([root.pid])
+    return RootProcessInfo(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
+
+
+def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
+    """Return the environment variables for a restored job's cw-init. They keep, for later takes to read, when
+    the job first started and which files the superuser opened as its standard streams.
+    """
+    return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
+
+
+def _init_line(pid: int) -> list[str] | None:
+    """Return the command line of a cw-init; None for another process."""
+    line = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
+    with suppress(procfs.ProcessGoneError):
+        if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
+            return line
+    return None
+
+
+def _variable(pid: int, name: str) -> str:
+    pairs = (word.partition("=") for word in read_proc_strings(procfs.PROC / str(pid) / "environ"))
+    return next((value for key, _, value in pairs if key == name), "")
+
+
+def metadata(
+    folder: Path,
+    tree: Tree,
+    criu: Criu,
+    processes: Sequence[Mapping[str, Any]],
+    files: Sequence[FileRecord],
+    places: Iterable[RequiredPath],
+    root: RootProcessInfo,
+    families: Sequence[ForkFamily],
+) -> dict[str, Any]:
+    """Return the metadata of a tree's manifest.
+
+    :param folder: criu's images.
+    :param processes: what :func:`process_metadata` found, for processes that are still in the tree.
+    :param families: the groups of forked processes whose shared pages are stored only once.
+    """
+    tasks = {t.ns_pid: t for t in images.tasks(folder)}
+    known = {p["pid"]: p for p in processes}
+    shared = {
+        member: len(addresses) * procfs.PAGE_SIZE
+        for family in families
+        for member, addresses in family.members.items()
+    }
+    return {
+        "schema": SCHEMA,
+        "platform": platform_info.describe_machine(criu),
+        "root": tree.root.ns_pid,
+        "uids": privileges.uids_in_images(folder),
+        "began": max(0, int(root.began)),
+        "shell_job": root.shell_job,
+        "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],
+        "processes": [
+            {
+                **(known.get(m.ns_pid) or process_metadata_from_images(folder, tasks[m.ns_pid])),
+                "parent": tasks[m.ns_pid].parent,
+                "zombie": m.zombie,
+                "family_bytes": shared.get(m.ns_pid, 0),
+            }
+            for m in tree.members
+        ],
+        "files": [f.to_json() for f in files],
+        locked_files.KEY: locked_files.locked_paths(folder, files),
+        "directories": directories(folder),
+        "places": [p.to_json() for p in places],
+        "sockets": sockets(folder),
+        "stdio": dict(root.stdio),
+        access_modes.GIVEN: list(root.given),
+        access_modes.KEY: access_modes.of_non_regular_files(folder),
+        **open_files.to_metadata(open_files.from_images(folder, root.cgroups, [m.pid for m in tree.living])),
+    }
+
+
+def sockets(folder: Path) -> list[dict[str, Any]]:
+    """Return the kind, state and endpoints of each socket in criu's images, as text."""
+    found: list[dict[str, Any]] = []
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if entry.HasField("isk"):
+            isk = entry.isk
+            found.append(
+                {
+                    "kind": {6: "tcp", 17: "udp"}.get(isk.proto, f"ip proto {isk.proto}"),
+                    "state": _TCP_STATES.get(isk.state, str(isk.state)) if isk.proto == 6 else "",
+                    "local": f"{_address(isk.src_addr)}:{isk.src_port}",
+                    "remote": f"{_address(isk.dst_addr)}:{isk.dst_port}" if isk.dst_port else "",
+                }
+            )
+        elif entry.HasField("usk"):
+            name = bytes(entry.usk.name).rstrip(b"\0").replace(b"\0", b"@").decode(errors="replace")
+            found.append({"kind": "unix", "state": "", "local": name, "remote": ""})
+    return found
+
+
+def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
+    """Return the kind, state and endpoints of each TCP and UDP socket of a running tree, from /proc/PID/net
+    (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`, with `idle` added.
+
+    :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
+    """
+    found = []
+    for name in ("tcp", "tcp6", "udp", "udp6"):
+        with suppress(FileNotFoundError):  # no IPv6
+            for row in procfs.socket_rows(pid, name):
+                if f"socket:[{row[9]}]" in links:
+                    kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
+                    found.append(
+                        {
+                            "kind": kind,
+                            "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
+                            "local": _endpoint(row[1]),
+                            "remote": "" if remote.endswith(":0") else remote,
+                            "idle": queues.is_idle_row(row),
+                        }
+                    )
+    return found
+
+
+def _endpoint(text: str) -> str:
+    digits, port = text.split(":")
+    return f"{_address([int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)])}:{int(port, 16)}"
+
+
+def _address(words: Sequence[int]) -> str:
+    """Format an address that criu stores as 32-bit words whose bytes are in network order."""
+    raw = struct.pack(f"={len(words)}I", *words)
+    try:
+        address = ipaddress.ip_address(raw)
+    except ValueError:
+        return "?"
+    mapped = getattr(address, "ipv4_mapped", None)
+    return str(mapped or address)

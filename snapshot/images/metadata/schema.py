@@ -1,0 +1,263 @@
+"""Validating a tree's metadata against the form that `describe.metadata` writes.
+
+Anyone who can write to an unencrypted repository can put anything there. We validate once, when the manifest
+is read, so later code can rely on names, types and signs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, dataclass, fields
+from typing import Any
+
+from cw_snapshot.snapshot.containers.stdio import NULL
+from cw_snapshot.snapshot.files.descriptors import locks
+from cw_snapshot.snapshot.files.proc_sys.cgroup_files import TOP
+from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFileKind
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.take.required_paths import PathKind
+from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
+from cw_snapshot.snapshot.process.attributes.records import MAX_CPUS, MAX_NUMA_NODES
+
+_LARGEST = (1 << 63) - 1
+_NANOSECONDS = 10**9
+
+
+def _number(found: object) -> bool:
+    return type(found) is int and 0 <= found <= _LARGEST
+
+
+def _id(found: object) -> bool:
+    return type(found) is int and 0 <= found < (1 << 32) - 1
+
+
+def _int32(found: object) -> bool:
+    return type(found) is int and 0 <= found < 1 << 32
+
+
+def _short(found: object) -> bool:
+    return type(found) is int and 0 <= found < 1 << 16
+
+
+def _integer(found: object) -> bool:
+    """Accept any signed or unsigned 64-bit number, because criu writes some negative numbers as
+    large ones.
+    """
+    return type(found) is int and -_LARGEST <= found <= 2 * _LARGEST + 1
+
+
+def _time(found: object) -> bool:
+    """Accept a file time in nanoseconds. A tmpfs keeps every 64-bit number of seconds, even before 1970."""
+    return type(found) is int and abs(found) <= (_LARGEST + 1) * _NANOSECONDS
+
+
+def _text(found: object) -> bool:
+    return isinstance(found, str) and "\0" not in found
+
+
+def _path(found: object) -> bool:
+    """Accept only an absolute, normalized path: a restore creates missing paths, so `..` must not lead
+    elsewhere.
+    """
+    return isinstance(found, str) and _text(found) and found[:1] == "/" and os.path.normpath(found) == found
+
+
+def _flag(found: object) -> bool:
+    return isinstance(found, bool)
+
+
+def _matches(pattern: str) -> Validator:
+    return lambda found: isinstance(found, str) and re.fullmatch(pattern, found, re.ASCII) is not None
+
+
+Validator = Callable[[object], bool]
+Shape = Validator | list["Shape"] | dict[str, "Shape"]
+"""The expected form of a JSON value in a tree's metadata: a predicate that it must meet, a list of the form
+of its items, or a dict of the forms of its fields. A field name that ends with `?` may be missing, and `*`
+stands for any name.
+"""
+
+_VALIDATORS: dict[str, Validator] = {"int": _integer, "str": _text, "bool": _flag}
+_FILE: dict[str, Shape] = {
+    f.name + "?" * (f.default is not MISSING): _VALIDATORS[str(f.type)] for f in fields(FileRecord)
+}
+_PLACE: dict[str, Shape] = {
+    "path": _path,
+    "need": lambda found: found in list(PathKind),
+    "made": _flag,
+    **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
+}
+_LOCK: dict[str, Shape] = {
+    "path": _path,
+    "kind": lambda found: found in list(locks.KINDS.values()),
+    "write": _flag,
+    **dict.fromkeys(("start", "length"), _number),
+}
+_FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
+
+_CPUS: Shape = [lambda found: type(found) is int and 0 <= found < MAX_CPUS]
+_NODES: Shape = [lambda found: type(found) is int and 0 <= found < MAX_NUMA_NODES]
+_POLICY: Shape = {"mode": _short, "nodes": _NODES}
+_THREADS: Shape = {
+    "tids": [_id],
+    "cpus?": _CPUS,
+    "policy?": _POLICY,
+    "io_priority?": _short,
+    "timer_slack?": _integer,
+}
+_TCP: Shape = {"fd": _int32, "user_timeout?": _int32, "notsent_lowat?": _int32, "congestion?": _text}
+_RANGE: Shape = {"start": _number, "end": _number, "policy": _POLICY}
+
+_TREE: Shape = {
+    "schema": lambda found: found in (SCHEMA, CONTAINER_SCHEMA),
+    "platform": {
+        "machine": _text,
+        "kernel": _text,
+        "criu": _matches(r"\d{1,9}(\.\d{1,9})*"),
+        "instructions": [_text],
+        "*": _text,
+    },
+    "root": _number,
+    "uids?": [_id],
+    "began?": _number,
+    "shell_job": _flag,
+    "stopped_before": [_number],
+    "processes": [
+        {
+            "pid": _number,
+            "comm?": _text,
+            "cmdline?": [_text],
+            "environment?": [_text],
+            "*": lambda found: _integer(found) or _flag(found),
+        }
+    ],
+    "files": [_FILE],
+    "closed_files?": [_FILE],
+    "input_folders?": [_PLACE],
+    "locked_files?": [_text],
+    "directories": [_path],
+    "places?": [_PLACE],
+    "folder_positions?": [
+        {
+            "path": _path,
+            "position": lambda found: type(found) is int and 0 <= found < 1 << 63,
+            "names": [lambda found: _text(found) and "/" not in str(found)],
+        }
+    ],
+    "library_copies?": {"*": _text},
+    "sockets": [{"kind": _text, "state": _text, "local": _text, "remote": _text}],
+    "node_needs?": {
+        "locks?": [_LOCK],
+        "special_files?": [{"path": _path, "mode": _id}],
+        "deleted_in?": [_text],
+        "filled_fifos?": [_path],
+        "abstract_names?": [_matches(r"\d:00([0-9a-f]{2}){0,107}")],
+        "interfaces?": [_text],
+        "dual_stack?": [_matches(r"(tcp|udp):\d{1,5}")],
+        "huge_pages?": [{"exponent": lambda found: found in range(64) and _number(found), "bytes": _number}],
+        "*": lambda _: True,
+    },
+    "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
+    "given_streams?": [_text],
+    "opens?": {"*": lambda found: _number(found) and found in range(8)},
+    "container?": {
+        **dict.fromkeys(("runtime", "id", "name", "image", "image_digest", "pod", "namespace"), _text),
+        "uid": _id,
+        "volumes": [{"source": _text, "destination": _text, "*": lambda _: True}],
+        "interfaces": {"*": [_text]},
+        "stdio": {"*": lambda found: type(found) is int and 0 <= found <= NULL},
+        "needs": {"uids": [_id], "gids": [_id], "capabilities": _number},
+        "*": lambda _: True,
+    },
+    "gpu?": {
+        "processes": [{"pid": _number, "thread": _number}],
+        "gpus": [{"uuid": _text, "name": _text, "total": _number}],
+        "bytes": {"*": _number},
+        "arenas?": [
+            {
+                "pid": _number,
+                "uuid": _matches(r"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
+                "bytes": _number,
+            }
+        ],
+    },
+    "kernel_files?": [
+        {
+            "path": _text,
+            "kind": lambda found: found in list(KernelFileKind),
+            **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?", "denied?"), _flag),
+            "group?": {
+                "version": lambda found: found in (1, 2),
+                "controller": _text,
+                "up": lambda found: found == TOP or _number(found),
+                "name": lambda found: _text(found) and _path(f"/{found}") and str(found)[:1] != "/",
+            },
+        }
+    ],
+    "tuning?": {
+        "allocation": {"cpus": _CPUS, "cpu_nodes": _NODES, "nodes": _NODES},
+        "processes": [
+            {
+                "pid": _id,
+                "threads": [_THREADS],
+                "ranges": [_RANGE],
+                "coredump_filter?": _id,
+                "sockets": [_TCP],
+            }
+        ],
+    },
+    "job_gpus?": [_text],
+    "rdma_devices?": [_text],
+    "rdma_rails?": [{"hca": _text, "ports": _id, "active": _id, "links": [_text]}],
+    "*": lambda _: True,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MetadataProblem:
+    """Why this version can't use a tree's metadata."""
+
+    what: str
+    unknown: bool = False
+    """True if the problem is a metadata field that this release of cw-snapshot does not know. A newer release
+    may have written it.
+    """
+
+
+def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
+    """Return what is wrong with a tree's metadata, if anything is. The caller has checked that we know its
+    format version.
+    """
+    if fault := _check_shape(dict(metadata), _TREE, "its tree"):
+        return fault
+    if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):
+        return MetadataProblem("its tree's schema and container contradict each other")
+    if not metadata["processes"]:
+        return MetadataProblem("its tree has no processes")
+    gpu = metadata.get("gpu", {})
+    if {one["pid"] for one in gpu.get("arenas", ())} - {one["pid"] for one in gpu.get("processes", ())}:
+        return MetadataProblem("its tree has GPU memory of a process that uses no GPU")
+    return None
+
+
+def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | None:
+    if isinstance(shape, list):
+        if not isinstance(found, list):
+            return MetadataProblem(f"{where} is no list")
+        faults = (_check_shape(value, shape[0], f"{where}[{at}]") for at, value in enumerate(found))
+        return next(filter(None, faults), None)
+    if not isinstance(shape, dict):
+        return None if shape(found) else MetadataProblem(f"{where} can't be {str(found)[:40]!r}")
+    if not isinstance(found, dict):
+        return MetadataProblem(f"{where} is no object")
+    if missing := [name for name in shape if name[-1] not in "?*" and name not in found]:
+        return MetadataProblem(f"{where} has no {missing[0]}")
+    for name, value in found.items():
+        known = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
+        if known is None:
+            return MetadataProblem(f"{where}.{name[:40]}", unknown=True)
+        if fault := _check_shape(value, known, f"{where}.{name}"):
+            return fault
+    return None

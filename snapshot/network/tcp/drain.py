@@ -1,0 +1,200 @@
+"""Empties a tree's TCP accept queues before its pause, and verifies after the dump that they were empty."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import BinaryIO
+
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpSocket, TcpState
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.network import lock
+from cw_snapshot.snapshot.network.addresses import from_words, unmapped
+from cw_snapshot.snapshot.network.netns import network_at, network_of
+from cw_snapshot.snapshot.network.tcp import in_transit
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd, PortPair
+from cw_snapshot.snapshot.network.translation import real_addresses
+from cw_snapshot.snapshot.network.translation.route_records import Flow
+
+_POLL_INTERVAL = timedelta(milliseconds=5)
+_STALL_TIMEOUT = timedelta(milliseconds=1500)
+"""How long we keep waiting, before a pause, for a listener's accept queue that does not get shorter. It is
+above one second, after which TCP retransmits a handshake that found the queue full.
+"""
+
+
+class AcceptQueueDrain:
+    """Holds back new connections to one tree's TCP listeners, so that the job can empty their accept queues,
+    which criu can't dump. An nftables table drops the SYNs, and clients retransmit them.
+
+    :param kind: `take`, or `move` for a migration. Empty for a dump that is never restored: then nothing is
+        done.
+    :param name: the operation's name, unique on the node.
+    :param limit: the table stops dropping after twice this time. It must do so by itself, since our process
+        may be suspended before the guard has a deadline at which to clean up.
+    :param alone: the tree is the whole job, so connections from other machines don't matter.
+    """
+
+    def __init__(self, kind: str, name: str, limit: timedelta, *, alone: bool) -> None:
+        self._table, self._limit, self._alone = kind and lock.operation_table(kind, name), limit, alone
+        self._space: BinaryIO | None = None
+        self._announce: Callable[[str], None] = lambda _: None
+        self._listeners: set[int] = set()
+        """The inodes of the listening sockets whose incoming SYNs our nftables table drops."""
+        self._since = 0.0
+        self._receivers: set[PortPair] = set()
+        self.facts: DumpedConnections = {}
+        """What :meth:`check` found after the dump, as JSON for the coordinator. `unheld` lists the TCP
+        connection ends that criu left out because no descriptor holds them, and `addresses` the local
+        addresses of the tree's connections.
+        """
+
+    def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
+        """Create the nftables table that drops new SYNs, and give the running job time to accept the
+        connections that already wait. Idempotent.
+
+        :param announce: gets the table's name before it exists.
+        """
+        if self._space is not None or not self._table:
+            return
+        try:
+            self._space, self._announce = (PROC / f"{tree.root.pid}/ns/net").open("rb"), announce
+        except (FileNotFoundError, ProcessLookupError) as error:
+            raise ProcessGoneError(pid=tree.root.pid) from error
+        with self._network():
+            if ports := {one.local_port for one in self._block_new_connections(set(_socket_inodes(tree)))}:
+                self._wait(ports)
+
+    def _network(self) -> AbstractContextManager[None]:
+        assert self._space is not None, "begin() comes first"
+        return network_at(PROC / f"self/fd/{self._space.fileno()}")
+
+    def _block_new_connections(self, inodes: set[int]) -> list[TcpSocket]:
+        ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in inodes] if inodes else []
+        if ours:
+            self._announce(self._table)
+            self._listeners, self._since = {one.inode for one in ours}, time.monotonic()
+            lock.apply(rules(self._table, ours, 2 * self._limit, alone=self._alone))
+        return ours
+
+    def _wait(self, ports: set[int]) -> None:
+        fewest, stalled_at, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
+        while left := sum(
+            one.local_port in ports and not one.empty and (one.within_node or not self._alone)
+            for one in in_transit.find(self._listeners)
+        ):
+            if fewest is None or left < fewest:
+                fewest, stalled_at = left, time.monotonic() + _STALL_TIMEOUT.total_seconds()
+            if time.monotonic() > min(stalled_at, end):
+                return  # it matters only if the other end is the job's, which the dump will show
+            time.sleep(_POLL_INTERVAL.total_seconds())
+
+    def check(self, folder: Path, root_pid: int) -> None:
+        """Find the TCP connection ends that criu has left out because no descriptor holds them: not yet
+        accepted, or closed with data to deliver. Call it after the dump, while criu still blocks the job's
+        packets.
+
+        :raises ConnectionInTransitError: the tree has the other end of one.
+        """
+        if not self._table:
+            return
+        sockets = in_transit.tcp_sockets_in_images(folder)
+        if self._alone and not sockets:
+            return
+        listeners = {isk.ino for isk in sockets if isk.state == TcpState.LISTEN}
+        with self._network():
+            expires = time.monotonic() - self._since > self._limit.total_seconds()
+            if not self._alone and (expires or not listeners <= self._listeners):
+                self._block_new_connections(
+                    listeners
+                )  # until the other trees are locked too, they may connect
+            found = in_transit.find(listeners)
+            self._receivers = in_transit.receiving(sockets)
+            self.refuse_awaited(found)
+            if found:
+                wire = real_addresses.AddressResolver(root_pid)
+                found = [one._replace(remote=_real_remote(wire, one)) for one in found]
+        words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
+        self.facts = {"unheld": found, "addresses": [str(unmapped(a)) for a in map(from_words, words) if a]}
+
+    def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
+        """Abort if this tree expects data from one of these TCP connection ends, which another tree's dump
+        has left out because no descriptor holds them. Call it after :meth:`check`.
+
+        :raises ConnectionInTransitError: the tree has the other end of one of these.
+        """
+        in_transit.refuse(in_transit.awaited(ends, self._receivers))
+
+    def hand_over(self) -> None:
+        """Make :meth:`end` leave the nftables table in place. Call it when a migration has replaced our
+        table, which drops SYNs, by its own of the same name, and will delete that itself.
+        """
+        self._listeners = set()
+
+    def end(self) -> None:
+        """Let new connections in again. Idempotent."""
+        if self._space is not None:
+            with self._space:
+                try:
+                    if self._listeners:
+                        with self._network():
+                            lock.release(self._table)
+                finally:
+                    self._space, self._listeners = None, set()
+
+
+def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
+    """Return the nft commands that create or replace the table `table`, which drops SYNs to these listeners
+    for the time `lifetime`. With `alone`, it drops only those from this machine.
+    """
+    places = {(one.local, one.local_port) for one in listeners}
+    ports = ", ".join(sorted({str(port) for _, port in places}))
+    timeout = f"timeout {lifetime.total_seconds():.0f}s"
+    lines = [
+        f"table inet {table} {{",
+        f"set ports {{ type inet_service ; {timeout} ; elements = {{ {ports} }} ; }}",
+        "chain ports { type filter hook input priority 0",
+        *(['iif != "lo" accept'] if alone else []),
+        "tcp dport @ports tcp flags & (syn | ack) == syn goto listeners",
+        "}",
+        "chain listeners {",
+        *sorted(f"{lock.addressed_to(address)} tcp dport {port} drop" for address, port in places),
+        "}",
+        "}\n",
+    ]
+    return lock.rules(table, []) + "\n".join(lines)
+
+
+def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
+    """Abort if a tree that is stopped but not dumped expects data from one of these TCP connection ends,
+    which another tree's dump has left out.
+
+    :raises ConnectionInTransitError: it has the other end of one of these.
+    """
+    if ends:
+        held = set(_socket_inodes(tree))
+        with network_of(tree.root.pid):
+            found = [one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held]
+        in_transit.refuse(in_transit.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
+
+
+def _socket_inodes(tree: Tree) -> Iterator[int]:
+    for member in tree.living:
+        folder = f"{PROC}/{member.pid}/fd"
+        with suppress(FileNotFoundError, ProcessLookupError):  # jobs have short-lived children
+            for fd in os.listdir(folder):
+                with suppress(FileNotFoundError):
+                    if (target := os.readlink(f"{folder}/{fd}")).startswith("socket:["):
+                        yield int(target[8:-1])
+
+
+def _real_remote(wire: real_addresses.AddressResolver, one: InTransitEnd) -> str:
+    with suppress(real_addresses.UntraceableConnectionError):  # it may be anybody's
+        return wire.remote(Flow("tcp", one.local, one.local_port, one.remote, one.remote_port))
+    return one.remote

@@ -1,0 +1,161 @@
+"""Stops a tree at an instant when no data waits in a unix connection that it has not accepted.
+
+Only accept(2) can reach that data, and nothing can put a connection back into a listener's queue. So the job
+has to accept it. Outside clients that are still connected don't matter: a restored job loses them anyway.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.timing import TakeLimits
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
+from cw_snapshot.snapshot.network.netns import network_of
+from cw_snapshot.snapshot.network.unix import diag
+
+_ACCEPT_TIMEOUT = timedelta(seconds=2.5)
+"""How long the job may take to accept its waiting unix connections, in a take that has no limit on
+its pause.
+"""
+_MULTI_TREE_ACCEPT_TIMEOUT = timedelta(seconds=1)
+"""The most time that a tree gets to accept its waiting unix connections if the job has several trees, since
+the others are paused meanwhile.
+"""
+_WAITS = (call_number("wait4"), call_number("waitid"))
+_TURN = timedelta(milliseconds=20)
+"""The length of each turn that a stopped job gets to accept its waiting unix connections: first only the
+listening processes run for this long, then the whole job.
+"""
+_POLL = timedelta(microseconds=200)
+
+
+class NotAcceptedError(CwError):
+    """The job does not accept a unix connection in which data may wait. No snapshot can hold that data; the
+    job keeps running.
+
+    Fix: `ss -xl` shows the listener's queue; take the job when it accepts. On one machine and without
+    `--stop`, a larger `--max-pause` (setting `max_pause`) gives it more time.
+    """
+
+    code = "not-accepted"
+    exit_code = ExitCode.ABORTED
+
+
+@dataclass(frozen=True, slots=True)
+class _BlockedListener:
+    """A listening unix socket of the job, and its clients that are not yet accepted, whose data a dump would
+    lose.
+    """
+
+    listener: diag.UnixSocket
+    clients: frozenset[int]
+    holders: Sequence[TreeProcess]
+
+
+def stop(
+    tree: Tree,
+    stop_all: Callable[[Tree], Tree],
+    on_orphan: Callable[[int], None],
+    limits: TakeLimits,
+    *,
+    alone: bool,
+) -> Tree:
+    """Stop a tree at an instant when no data waits in unix connections that it has not accepted, since criu
+    can't dump that data. Until then, resume it briefly and try again. After an error the tree runs.
+
+    :param stop_all: stops a running tree, and begins the pause.
+    :param on_orphan: passed on to :func:`trees.stop`.
+    :param alone: the tree is the whole job.
+    :raises NotAcceptedError: the job did not accept in time. It gets an eighth of the allowed pause, so that
+        four attempts use half of it.
+    """
+    timeout = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
+    deadline = (
+        time.monotonic() + (timeout if alone else min(timeout, _MULTI_TREE_ACCEPT_TIMEOUT)).total_seconds()
+    )
+    turn = 0
+    while True:
+        tree = stop_all(tree)
+        try:
+            if blocked := _blocked(tree):
+                # Without the job's other processes, the queue of even a saturated server runs empty. Its
+                # clients may have inherited the listener, so each of the holders gets its turn.
+                servers = {b.holders[turn % len(b.holders)] for b in blocked}
+                trees.resume(_with_watched_children(tree, servers), tree.stopped_before)
+                _wait_for_accept(tree, blocked)
+                with suppress(trees.StopTimeoutError):  # as in vfork(2) of a child that is stopped
+                    again = trees.stop(tree, limits.stop, on_orphan=on_orphan)
+                    tree = replace(again, stopped_before=tree.stopped_before)
+                    blocked = _blocked(tree)
+            if not blocked:
+                return tree
+        except BaseException:
+            trees.resume(tree.members, tree.stopped_before)
+            raise
+        trees.resume(tree.members, tree.stopped_before)  # a server may be waiting for one of the others
+        if time.monotonic() > deadline:
+            names = [f"{diag.name_text(b.listener.name)} of pid {b.holders[0].pid}" for b in blocked]
+            raise NotAcceptedError(evidence=names)
+        time.sleep(_TURN.total_seconds())
+        turn += 1
+
+
+def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list[TreeProcess]:
+    """Return the processes to resume so that waiting unix connections get accepted, parents first. They are
+    the `servers`, which hold the listeners, and the children of any resumed process that would notice a
+    stopped child, by SIGCHLD or wait(2).
+    """
+    found, watched = [], set[int]()
+    for member in tree.living:
+        if member in servers or member.pid in watched:
+            found.append(member)
+            handles = int(procfs.status(member.pid)["SigCgt"], 16) >> (signal.SIGCHLD - 1) & 1
+            if handles or any(call[0] in _WAITS for _, call in procfs.blocked_calls(member.pid)):
+                watched.update(procfs.children(member.pid))
+    return found
+
+
+def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:
+    with network_of(tree.root.pid):
+        return diag.list_sockets(1 << diag.LISTEN)
+
+
+def _blocked(tree: Tree) -> list[_BlockedListener]:
+    """Return the stopped tree's unix listeners that have unaccepted connections with data, which a dump would
+    lose. A connection whose client has closed it always counts, since that client may have been a process of
+    the job.
+    """
+    if not (busy := [one for one in _listeners(tree).values() if one.waiting]):
+        return []
+    holders: dict[int, list[TreeProcess]] = {}
+    for member in tree.living:
+        for d in procfs.descriptors(member.pid):
+            if d.target.startswith("socket:["):
+                holders.setdefault(int(d.target[8:-1]), []).append(member)
+    with network_of(tree.root.pid):
+        lost = {0, *(one.inode for one in diag.list_sockets(only=holders).values() if one.unsent)}
+    return [
+        _BlockedListener(one, clients, holders[one.inode])
+        for one in busy
+        if one.inode in holders and (clients := frozenset(lost.intersection(one.waiting)))
+    ]
+
+
+def _wait_for_accept(tree: Tree, blocked: Sequence[_BlockedListener]) -> None:
+    deadline = time.monotonic() + _TURN.total_seconds()
+    while time.monotonic() < deadline:
+        time.sleep(_POLL.total_seconds())
+        now = _listeners(tree)
+        if all(
+            b.clients.isdisjoint(now[b.listener.inode].waiting) for b in blocked if b.listener.inode in now
+        ):
+            return

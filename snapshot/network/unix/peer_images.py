@@ -1,0 +1,122 @@
+"""Fills in the peer of each unix socket in criu's images, after the dump.
+
+Our library in criu hides the peers from criu, and records them in a file
+(native/criu_cow/dump_fixes/unix_peers.c). A connection to a process outside the job stays as criu saw it:
+closed by the other end, and holding the data that the job had not read yet.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel.net import netlink
+from cw_snapshot.snapshot.network.unix import diag
+from cw_snapshot.snapshot.network.unix.backlog import NotAcceptedError
+from cw_snapshot.snapshot.network.unix.findings import CLOSED
+
+EXTERNAL = 1
+"""criu's flag USK_EXTERN (criu/sk-unix.c), for an entry in its images that only names a datagram socket
+outside the job.
+"""
+
+_PEERS_FILE = "unix-peers"
+_PEER_NAME = 0x7000
+_INODE_AND_FAMILY = struct.Struct("=I2x")
+
+
+def prepare(folder: Path) -> None:
+    """Create the empty file in which our library in criu records the peer of each unix socket. The library
+    records them only if that file exists before the dump.
+    """
+    (folder / _PEERS_FILE).touch()
+
+
+def patch_images(folder: Path) -> list[Finding]:
+    """Write each unix socket's peer into criu's images; our library hid the peers from criu during the dump.
+    Returns a warning for each socket pair with one end outside the job, which a restored job finds closed.
+
+    :raises NotAcceptedError: data waits in a connection that is not accepted, where criu can't read it. The
+        job must have been continued by another process between our stop and the dump.
+    """
+    notes = folder / _PEERS_FILE
+    if not notes.exists():
+        return []
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    ours = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}
+    if not ours:
+        return []
+    data = notes.read_bytes()
+    answers = (body for kind, body in netlink.messages(data) if kind == netlink.BY_FAMILY)
+    real, names = diag.parse(answers, ours), _peer_names(data)
+    listeners = {client: one for one in real.values() for client in one.waiting}
+    next_id, found = max(entry.id for entry in entries) + 1, []
+    for inode, end in real.items():
+        usk, name = ours[inode].usk, names.get(inode, b"")
+        if listener := listeners.get(inode):
+            if end.unsent:
+                raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
+            usk.peer, usk.shutdown = listener.inode, end.shutdown
+        elif end.peer in real and (name or real[end.peer].peer == inode):
+            usk.peer, usk.shutdown = end.peer, end.shutdown
+        elif end.type == socket.SOCK_DGRAM and end.peer and name:
+            usk.peer = end.peer
+            if end.peer not in ours:
+                ours[end.peer] = _external(ours[inode], next_id + len(ours), end.peer, name)
+        else:
+            if end.peer and not (name or end.name):
+                what = "one of a socket pair is outside the job: after a restore the job finds it closed"
+                found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{inode}]"))
+            if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
+                _clear_name(usk)
+    others = [entry for entry in entries if not entry.HasField("usk")]
+    images.store(folder / "files.img", others + _peers_first(ours))
+    return found
+
+
+def _peer_names(data: bytes) -> dict[int, bytes]:
+    size = _INODE_AND_FAMILY.size
+    bodies = (body for kind, body in netlink.messages(data) if kind == _PEER_NAME and len(body) >= size)
+    return {_INODE_AND_FAMILY.unpack_from(body)[0]: body[size:] for body in bodies}
+
+
+def _clear_name(usk: Any) -> None:
+    """Clear the path of a unix socket in its entry in criu's images. An accepted socket has its listener's
+    path, which may belong to a daemon outside the job. On restore criu would unlink that path
+    (criu/sk-unix.c, unlink_sk), although it never binds such a socket.
+    """
+    usk.name = b""
+    for field in ("file_perms", "name_dir", "deleted"):
+        usk.ClearField(field)
+
+
+def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
+    """Build the entry that criu itself would write for a datagram peer outside the job (criu/sk-unix.c,
+    fix_external_unix_sockets).
+    """
+    entry = type(like)()
+    entry.CopyFrom(like)
+    usk = entry.usk
+    _clear_name(usk)
+    entry.id = usk.id = file_id
+    usk.ino, usk.name, usk.state, usk.uflags, usk.peer = inode, name, diag.LISTEN, EXTERNAL, 0
+    return entry
+
+
+def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
+    """Order the unix socket entries of criu's images so that each socket follows its peer, since criu looks
+    for the peer among the earlier ones (criu/sk-unix.c, try_resolve_unix_peer).
+    """
+    left, ordered = dict(sockets), list[Any]()
+    for first in sockets:
+        chain, inode = [], first
+        while inode in left:
+            chain.append(left.pop(inode))
+            inode = chain[-1].usk.peer
+        ordered += reversed(chain)
+    return ordered

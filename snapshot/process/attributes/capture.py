@@ -1,0 +1,211 @@
+"""Reads a tree's NUMA policies, I/O priorities and other settings that criu drops, for a take: most while the
+job runs, and the threads' CPU affinity in the pause.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from cw_snapshot._system.libc import LIBC
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
+from cw_snapshot.snapshot.process.attributes import allocations, numa_policies, tcp_options
+from cw_snapshot.snapshot.process.attributes.records import (
+    MAX_CPUS,
+    NumaPolicy,
+    PolicyRange,
+    ProcessTuning,
+    TcpOptions,
+    ThreadTuning,
+    Tuning,
+)
+
+_T = TypeVar("_T")
+_GONE = (procfs.ProcessGoneError, OSError)
+_SMALL = 64 << 20
+"""We read each thread's own NUMA policy only if the process's first memory mapping has at most this many
+bytes. Reading it from numa_maps makes the kernel walk that mapping's page tables, once for each thread.
+"""
+_READER_THREADS = 8
+IOPRIO_OF_THREAD = 1
+"""The `which` argument that makes ioprio_get(2) and ioprio_set(2) address one thread (IOPRIO_WHO_PROCESS)."""
+
+
+@dataclass(slots=True)
+class _ProcessSample:
+    """The NUMA policies, TCP options and other settings of one process that criu drops, as read before the
+    pause.
+    """
+
+    threads: dict[int, ThreadTuning] = field(default_factory=dict)
+    """Each thread's NUMA policy, I/O priority and timer slack, by its tid in our pid namespace."""
+    ranges: list[PolicyRange] = field(default_factory=list)
+    coredump_filter: int | None = None
+    sockets: dict[TcpOptions, int] = field(default_factory=dict)
+
+
+def _number(tid: int, name: str, base: int) -> int | None:
+    with suppress(OSError, ValueError):  # timerslack_ns needs CAP_SYS_NICE
+        return int((procfs.PROC / str(tid) / name).read_text(), base)
+    return None
+
+
+def _thread(tid: int, policy: NumaPolicy | None) -> ThreadTuning:
+    priority = LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
+    slack = _number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
+    return ThreadTuning((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
+
+
+def _unless_inherited(value: _T, inherited: _T) -> _T | None:
+    return None if value == inherited else value
+
+
+def _sample(member: TreeProcess) -> _ProcessSample:
+    seen = _ProcessSample(coredump_filter=_number(member.pid, "coredump_filter", 16))
+    with suppress(*_GONE):
+        seen.sockets = tcp_options.read(member.pid)
+    main, each = None, False
+    ends: dict[int, int] = {}
+    with suppress(*_GONE):  # or the kernel has no NUMA
+        mappings = procfs.mappings(member.pid)
+        shown, ends = numa_policies.of_mappings(member.pid), {m.start: m.end for m in mappings}
+        # Nobody binds the kernel's own code, so its line has the thread's policy.
+        main = next((shown.get(m.start) for m in mappings if m.name == "[vdso]"), None)
+        if main is not None:
+            seen.ranges = _ranges(shown, ends, main)
+            each = mappings[0].size <= _SMALL and shown.get(mappings[0].start) == main
+    with suppress(*_GONE):
+        for tid in procfs.thread_ids(member.pid):
+            with suppress(*_GONE):
+                seen.threads[tid] = _thread(tid, numa_policies.of_first_mapping(tid) if each else main)
+        # A range with the main thread's policy shows only through a thread that has another.
+        other = next((tid for tid, one in seen.threads.items() if one.policy not in (None, main)), 0)
+        if other and main != NumaPolicy():
+            seen.ranges += (
+                r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main
+            )
+    return seen
+
+
+def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy | None) -> list[PolicyRange]:
+    return [PolicyRange(at, ends[at], policy) for at, policy in shown.items() if policy != but and at in ends]
+
+
+class TuningCapture:
+    """Reads one tree's CPU affinity, NUMA policies and other settings that criu drops, during a take. Call
+    the methods in the order they are defined.
+    """
+
+    def __init__(self) -> None:
+        self._origin: allocations.InheritanceSource | None = None
+        self._inherited = ThreadTuning(policy=NumaPolicy())
+        self._filter: int | None = None
+        self._seen: dict[TreeProcess, _ProcessSample] = {}
+        self._given: set[int] = set()
+        self._masks: dict[TreeProcess, dict[int, bytes]] = {}
+
+    def read_before_pause(self, tree: Tree) -> None:
+        """Read the tree's NUMA policies and all other settings that criu drops, except CPU affinity. This
+        walks all page tables, so call it while the job runs. Only the first call counts.
+        """
+        if self._origin is not None:
+            return
+        self._origin = origin = allocations.InheritanceSource(tree.root.pid)
+        self._filter = _number(origin.pid, "coredump_filter", 16)
+        with suppress(*_GONE):
+            self._inherited = _thread(origin.pid, NumaPolicy())  # stays if the kernel has no NUMA
+            self._inherited = _thread(origin.pid, numa_policies.of_first_mapping(origin.pid))
+        with ThreadPoolExecutor(_READER_THREADS) as pool:
+            self._seen = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
+
+    def read_cpus(self, tree: Tree) -> None:
+        """Read each thread's CPU affinity. Call it in the pause: some libraries change a thread's affinity
+        for a moment, so a value read earlier might no longer hold in the snapshot.
+        """
+        assert self._origin is not None
+        self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
+        for member in tree.living:
+            seen, masks = self._seen.setdefault(member, _ProcessSample()), self._masks.setdefault(member, {})
+            with suppress(*_GONE):
+                for tid in procfs.thread_ids(member.pid):
+                    if not LIBC.sched_getaffinity(tid, len(mask), mask):
+                        if tid not in seen.threads:
+                            seen.threads[tid] = self._new_thread(member, tid)
+                        masks[tid] = mask.raw
+
+    def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
+        """Guess the NUMA policy, I/O priority and timer slack of a thread that started after we read those of
+        the others. Most likely it has inherited them from its process's main thread, or from the parent
+        process.
+        """
+        like = self._seen[member].threads.get(member.pid)
+        if like is None:
+            parent = procfs.read_stat(member.pid).ppid
+            like = next(
+                (seen.threads[parent] for seen in self._seen.values() if parent in seen.threads), None
+            )
+        return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
+
+    def metadata(self, folder: Path | None = None) -> dict[str, Any]:
+        """Return the tree's CPU affinity, NUMA policies and similar settings as an addition to its metadata;
+        it is empty if the job has changed none of them.
+
+        :param folder: criu's images. Address ranges and sockets that are not in them any more are left out.
+        """
+        cpus = {mask: _cpus(mask) for mask in {m for masks in self._masks.values() for m in masks.values()}}
+        given = self._given.union(*cpus.values())
+        pinned = {mask: some for mask, some in cpus.items() if set(some) not in (given, self._given)}
+        processes = [self._process(member, pinned, folder) for member in self._masks]
+        if not (tuned := tuple(p for p in processes if p != ProcessTuning(p.pid))):
+            return {}
+        assert self._origin is not None
+        return {"tuning": Tuning(allocations.describe(given, self._origin.nodes), tuned).to_json()}
+
+    def _process(
+        self, member: TreeProcess, pinned: dict[bytes, tuple[int, ...]], folder: Path | None
+    ) -> ProcessTuning:
+        seen, usual = self._seen[member], self._inherited
+        alike = defaultdict[ThreadTuning, list[int]](list)
+        for tid, mask in self._masks[member].items():
+            one = seen.threads[tid]
+            own = ThreadTuning(
+                cpus=pinned.get(mask),
+                policy=_unless_inherited(one.policy, usual.policy),
+                io_priority=_unless_inherited(one.io_priority, usual.io_priority),
+                timer_slack=_unless_inherited(one.timer_slack, usual.timer_slack),
+            )
+            alike[own] += one.tids
+        ranges = sorted(seen.ranges, key=lambda r: r.start)
+        if ranges and folder is not None:
+            vmas = images.vmas(folder, member.ns_pid)
+            starts, ends = {v.start for v in vmas}, {v.end for v in vmas}
+            ranges = [r for r in ranges if r.start in starts and r.end in ends]
+        threads = tuple(
+            replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != ThreadTuning()
+        )
+        sockets = tcp_options.still_in_images(folder, member.ns_pid, seen.sockets) if folder else ()
+        dumps = _unless_inherited(seen.coredump_filter, self._filter)
+        return ProcessTuning(member.ns_pid, threads, tuple(ranges), dumps, sockets)
+
+
+def tuning_of(tree: Tree) -> dict[str, Any]:
+    """Read a running tree's CPU affinity, NUMA policies and similar settings without pausing it, and return
+    them as an addition to its metadata.
+    """
+    survey = TuningCapture()
+    survey.read_before_pause(tree)
+    survey.read_cpus(tree)
+    return survey.metadata()
+
+
+def _cpus(mask: bytes) -> tuple[int, ...]:
+    bits = int.from_bytes(mask, "little")
+    return tuple(cpu for cpu in range(bits.bit_length()) if bits >> cpu & 1)

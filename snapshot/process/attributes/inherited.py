@@ -1,0 +1,153 @@
+"""Reads the settings that a child inherits from a process, such as resource limits, umask, nice value and CPU
+affinity. User ids, environment and descriptors are handled elsewhere.
+
+A job that an agent starts is the agent's descendant, but must get these settings from the user's command that
+asked for the start. cw-init sets them (native/criu_cow/init/init_identity.c).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import signal
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
+
+from cw_snapshot._system.libc import LIBC
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.process.attributes import numa_policies
+
+_NO_LOGIN = 0xFFFFFFFF
+_WORD = 64
+_LIMIT_COLUMN = 26
+"""Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
+_SIGNALS_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
+"""The signals that a job does not inherit as ignored from the `cw-snapshot` command that asked for its start.
+That command ignores or handles them itself, so their disposition says nothing about its user's wishes.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class InheritedSettings:
+    """The resource limits, umask, nice value, CPU affinity and similar settings that a job gets from the
+    command that asked for its start. The defaults are the kernel's. A field that is None or () is not set, so
+    the job inherits it from the process that actually starts it.
+    """
+
+    oom_score_adj: int = 0
+    coredump_filter: int = 0x33
+    io_priority: int = 0
+    timer_slack: int = 50_000
+    loginuid: int = _NO_LOGIN
+    personality: int = 0
+    ignored_signals: int = 0
+    """The ignored signals as a mask, like SigIgn in /proc/PID/status."""
+    limits: tuple[int, ...] = ()
+    """The job's resource limits (setrlimit(2)) as a flat tuple: the soft and the hard value of resource 0,
+    then of resource 1, and so on. -1 is unlimited.
+    """
+    scheduler: tuple[int, ...] = ()
+    """The job's CPU scheduling policy and priority, as a pair of numbers for sched_setscheduler(2)."""
+    nice: int | None = None
+    umask: int | None = None
+    thp_disabled: int | None = None
+    bounding_set: int | None = None
+    cpus: tuple[int, ...] = ()
+    """The CPU affinity, as a mask in words of 64 bits."""
+    numa: tuple[int, ...] = ()
+    """The NUMA policy's mode, followed by the mask of its nodes in words of 64 bits."""
+
+    def options(self) -> list[str]:
+        """Return the `--inherit=NAME=VALUE` options that make cw-init give the job these resource limits,
+        umask, CPU affinity and other process settings.
+        """
+        return [
+            f"--inherit={name}={value if isinstance(value, int) else ','.join(map(str, value))}"
+            for name, value in asdict(self).items()
+            if value not in (None, ())
+        ]
+
+    def for_restore(self) -> InheritedSettings:
+        """Return a copy with only the settings that a restored job should inherit, because criu may not set
+        them: OOM score adjustment, coredump filter, I/O priority, timer slack and NUMA policy.
+
+        criu skips an OOM score of 0 and an unset login uid (criu/cr-restore.c, prepare_proc_misc). The login
+        uid is still left unset here, since criu may be unable to replace one that is set. The personality(2)
+        flags are left out because criu, which runs as root, would inherit them from the requesting user.
+        """
+        return InheritedSettings(
+            self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
+        )
+
+    def with_network_limits(self) -> InheritedSettings:
+        """Return a copy in which RLIMIT_MEMLOCK and RLIMIT_NOFILE are at least as high as this process's. An
+        agent's systemd unit raises these two for the sake of its jobs: under a login shell's limits, RDMA
+        fails and rank 0 runs out of sockets.
+        """
+        limits = list(self.limits)
+        for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():
+            for at, ours in enumerate(resource.getrlimit(kind), 2 * kind):
+                limits[at] = -1 if -1 in (limits[at], ours) else max(limits[at], ours)
+        return replace(self, limits=tuple(limits))
+
+    def to_wire(self) -> str:
+        """Encode these process settings (resource limits, umask and so on) as JSON, for starting a job on
+        another machine. CPU affinity and NUMA policy are left out, since that machine has other CPUs and
+        nodes.
+        """
+        return json.dumps(asdict(replace(self, cpus=(), numa=())))
+
+    @classmethod
+    def from_wire(cls, text: str) -> InheritedSettings:
+        """Decode the process settings for a job (resource limits, umask and so on) from the JSON of
+        :meth:`to_wire`. An empty text gives the defaults, and fields that a later version of cw-snapshot has
+        added are ignored.
+        """
+        document, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
+        values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in document.items()}
+        return cls(**{name: values[name] for name in known & values.keys()})
+
+
+DEFAULT_SETTINGS = InheritedSettings()
+
+
+def of_process(pid: int) -> InheritedSettings:
+    """Read the resource limits, umask, nice value, CPU affinity and similar settings that a child of the
+    process `pid` would inherit.
+
+    :raises ProcessGoneError, OSError: the process has exited.
+    """
+    status, base = procfs.status(pid), procfs.PROC / str(pid)
+
+    def number(name: str, radix: int, otherwise: int) -> int:
+        with suppress(FileNotFoundError, PermissionError, ValueError):  # the kernel or our rights lack it
+            return int((base / name).read_text(), radix)
+        return otherwise
+
+    # prlimit(2) would need CAP_SYS_RESOURCE.
+    rows = [line[_LIMIT_COLUMN:].split()[:2] for line in (base / "limits").read_text().splitlines()[1:]]
+    cpus = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
+    numa: tuple[int, ...] = ()
+    with suppress(OSError):  # the kernel has no NUMA
+        if policy := numa_policies.of_first_mapping(pid):
+            numa = (policy.mode, *numa_policies.mask(policy))
+    return InheritedSettings(
+        oom_score_adj=number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
+        coredump_filter=number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
+        io_priority=max(0, LIBC.syscall(call_number("ioprio_get"), 1, pid)),
+        timer_slack=number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
+        loginuid=number("loginuid", 10, _NO_LOGIN),
+        ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SIGNALS_SET_BY_US),
+        limits=tuple(-1 if word == "unlimited" else int(word) for row in rows for word in row),
+        scheduler=(os.sched_getscheduler(pid), os.sched_getparam(pid).sched_priority),
+        nice=os.getpriority(os.PRIO_PROCESS, pid),
+        umask=int(status["Umask"], 8),
+        personality=number("personality", 16, 0),
+        thp_disabled=int(status.get("THP_enabled") == "0"),
+        bounding_set=int(status["CapBnd"], 16),
+        cpus=tuple(cpus >> at & (1 << _WORD) - 1 for at in range(0, cpus.bit_length(), _WORD)),
+        numa=numa,
+    )

@@ -1,0 +1,81 @@
+"""Reads and sets NUMA memory policies (set_mempolicy(2); mm/mempolicy.c, mpol_to_str)."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from cw_snapshot._system.libc import LIBC
+from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.process.attributes.allocations import parse_id_list
+from cw_snapshot.snapshot.process.attributes.records import MAX_NUMA_NODES, NumaPolicy
+
+_MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
+PREFER, BIND, PREFER_MANY = 1, 2, 5
+_FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
+"""The bit of each NUMA policy flag, by its name in /proc/PID/numa_maps. `relative` is left out: numa_maps
+shows the nodes after that flag has been applied, so setting it again would remap them twice.
+"""
+MODE_BITS = 0xFF
+_LINE = re.compile(
+    rf"([0-9a-f]+) ({'|'.join(map(re.escape, reversed(_MODES)))})(?:=([a-z|]+))?(?::([0-9,-]+))?(?:\s|$)"
+)
+_PAST_POLICY = re.compile(rb"\w+ .*(\n|(?<!weighted) [^(])")
+_Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
+
+
+def parse(line: str) -> tuple[int, NumaPolicy] | None:
+    """Parse the address and policy from a line of numa_maps. Returns None for a mode that we don't know."""
+    if not (found := _LINE.match(line)):
+        return None
+    address, mode, flags, nodes = found.groups("")
+    bits = sum({_FLAGS.get(flag, 0) for flag in flags.split("|")})
+    return int(address, 16), NumaPolicy(_MODES.index(mode) | bits, parse_id_list(nodes))
+
+
+def of_mappings(tid: int) -> dict[int, NumaPolicy]:
+    """Return the NUMA policy of each memory mapping of a thread's process, by start address. A mapping
+    without a policy of its own shows that thread's. This is slow, because the kernel walks all page tables
+    for numa_maps.
+    """
+    with open(f"/proc/{tid}/numa_maps", errors="replace", newline="\n") as lines:  # noqa: PTH123
+        return dict(filter(None, map(parse, lines)))
+
+
+def of_first_mapping(tid: int) -> NumaPolicy | None:
+    """Return the NUMA policy in the first line of a thread's numa_maps: the thread's own, unless the first
+    mapping has one from mbind(2). It is quick because we read no further, and the kernel walks a mapping's
+    page tables only when its line is read (fs/seq_file.c, seq_read_iter).
+    """
+    fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        text = os.read(fd, len("00400000 bind:0"))
+        while not _PAST_POLICY.match(text) and (more := os.read(fd, 1)):
+            text += more
+    finally:
+        os.close(fd)
+    found = parse(text.decode(errors="replace"))
+    return found[1] if found else None
+
+
+def mask(policy: NumaPolicy) -> list[int]:
+    """Return a policy's nodes as a mask in words of 64 bits, as the kernel takes it."""
+    bits = sum(1 << node for node in set(policy.nodes))
+    return [bits >> at & (1 << 64) - 1 for at in range(0, MAX_NUMA_NODES, 64)]
+
+
+@contextmanager
+def thread_policy(policy: NumaPolicy) -> Iterator[None]:
+    """Give the calling thread this NUMA policy until the block ends, if the kernel allows it."""
+    mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MAX_NUMA_NODES + 1)
+    get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
+    known = not LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
+    changed = known and not LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
+    try:
+        yield
+    finally:
+        if changed:
+            LIBC.syscall(put, mode, nodes, size)

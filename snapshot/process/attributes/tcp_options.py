@@ -1,0 +1,118 @@
+"""Reads and sets the TCP options that criu drops (tcp(7)), through copies of the job's descriptors."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot._system.libc import LIBC, check
+from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.network.netns import network_of
+from cw_snapshot.snapshot.process.attributes.records import TcpOptions
+
+_TCP_NOTSENT_LOWAT = 25
+"""The number of the socket option TCP_NOTSENT_LOWAT (linux/tcp.h). The Python that ships in cw-snapshot's
+release archive lacks it in its `socket` module.
+"""
+
+_NAME_BYTES = 16
+"""The size of a congestion control algorithm's name (TCP_CA_NAME_MAX)."""
+
+
+@contextmanager
+def _borrowed(pid: int, fd: int) -> Iterator[int]:
+    """Yield a copy of a process's descriptor. It is not wrapped in a socket object, because creating one can
+    set O_NONBLOCK, which the job's descriptor shares.
+    """
+    copy = procfs.copy_descriptor(pid, fd)
+    try:
+        yield copy
+    finally:
+        os.close(copy)
+
+
+def _get(fd: int, name: int) -> bytes:
+    """Read a TCP option. The result is empty if the descriptor is not a TCP socket."""
+    value, size = ctypes.create_string_buffer(_NAME_BYTES), ctypes.c_uint(_NAME_BYTES)
+    failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
+    return b"" if failed else value.raw[: size.value]
+
+
+def _congestion(fd: int) -> str:
+    return _get(fd, socket.TCP_CONGESTION).partition(b"\0")[0].decode(errors="replace")
+
+
+def read(pid: int) -> dict[TcpOptions, int]:
+    """Read the options that criu drops (user timeout, TCP_NOTSENT_LOWAT, congestion control) from a process's
+    TCP sockets. Returns a dict from each socket's options to its inode, without sockets that have only
+    defaults. Call it before the pause.
+    """
+    fds = [d.fd for d in procfs.descriptors(pid) if d.target.startswith("socket:[")]
+    if not fds:
+        return {}
+    with network_of(pid), socket.socket() as fresh:
+        usual = _congestion(fresh.fileno())
+    found = {}
+    for fd in fds:
+        with suppress(OSError), _borrowed(pid, fd) as copy:
+            if name := _congestion(copy):
+                timeout, unsent = (
+                    int.from_bytes(_get(copy, option), "little") or None
+                    for option in (socket.TCP_USER_TIMEOUT, _TCP_NOTSENT_LOWAT)
+                )
+                if (one := TcpOptions(fd, timeout, unsent, None if name == usual else name)) != TcpOptions(
+                    fd
+                ):
+                    found[one] = os.fstat(copy).st_ino
+    return found
+
+
+def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
+    """Return those TCP options, read before the pause, whose descriptor still refers to the same socket in
+    criu's images.
+    """
+    if not seen:
+        return ()
+    files = images.load(folder / "files.img", "fdinfo", "file_entry")
+    inodes = {entry.id: entry.isk.ino for entry in files if entry.HasField("isk")}
+    (ids,) = images.load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
+    table = folder / f"fdinfo-{ids.files_id}.img"
+    held = (
+        {e.fd: inodes.get(e.id) for e in images.load(table, "fdinfo", "fdinfo_entry")}
+        if table.exists()
+        else {}
+    )
+    return tuple(one for one, inode in seen.items() if held.get(one.fd) == inode)
+
+
+def apply(pid: int, options: TcpOptions) -> None:
+    """Set the options that criu drops (user timeout, TCP_NOTSENT_LOWAT, congestion control) on one TCP socket
+    of a restored process.
+
+    :raises OSError: an option can't be set.
+    """
+    with _borrowed(pid, options.fd) as copy:
+        numbers = {
+            socket.TCP_USER_TIMEOUT: options.user_timeout,
+            _TCP_NOTSENT_LOWAT: options.notsent_lowat,
+        }
+        for name, number in numbers.items():
+            if number is not None:
+                _set(copy, name, number.to_bytes(4, "little"))
+        if (algorithm := options.congestion) and algorithm != _congestion(copy):
+            # For root the kernel would allow every algorithm, and load its module.
+            with network_of(pid):
+                allowed = (procfs.PROC / "sys/net/ipv4/tcp_allowed_congestion_control").read_text()
+            if algorithm not in allowed.split():
+                raise OSError(errno.EPERM, f"{algorithm!r} is not in net.ipv4.tcp_allowed_congestion_control")
+            _set(copy, socket.TCP_CONGESTION, algorithm.encode())
+
+
+def _set(fd: int, name: int, value: bytes) -> None:
+    check(LIBC.setsockopt(fd, socket.SOL_TCP, name, value, len(value)))

@@ -1,0 +1,120 @@
+"""The names that modules had in 56b7c01c. Pickles from and for that release's processes carry them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+_PACKAGE = "cw_snapshot."
+_PRESENT_NAMES = {
+    "coordinator.cache.": "coordinator.dataplane.cache.",
+    "coordinator.caller_context": "coordinator.host.caller_context",
+    "coordinator.claims.": "coordinator.dataplane.dedup.",
+    "coordinator.cluster.cache_inventory": "coordinator.cluster.caches.inventory",
+    "coordinator.cluster.cached_snapshots": "coordinator.cluster.caches.snapshots",
+    "coordinator.cluster.index_replication": "coordinator.cluster.caches.index_replication",
+    "coordinator.cluster.lease_quorum": "coordinator.cluster.leases.quorum",
+    "coordinator.cluster.leases": "coordinator.cluster.leases.job_leases",
+    "coordinator.cluster.recoverable": "coordinator.cluster.caches.recoverable",
+    "coordinator.cluster.replication": "coordinator.cluster.caches.replication",
+    "coordinator.cluster.witness_choice": "coordinator.cluster.leases.witness_choice",
+    "coordinator.cluster.witness_health": "coordinator.diagnostics.witness_health",
+    "coordinator.cluster_file": "coordinator.config.cluster_file",
+    "coordinator.cluster_setup.": "coordinator.admin.setup.",
+    "coordinator.cluster_store.": "coordinator.state.store.",
+    "coordinator.diagnostics.link_faults": "coordinator.diagnostics.links.faults",
+    "coordinator.diagnostics.link_rounds": "coordinator.diagnostics.links.rounds",
+    "coordinator.diagnostics.link_test": "coordinator.diagnostics.links.bandwidth",
+    "coordinator.diagnostics.straggler_rules": "coordinator.diagnostics.links.straggler_rules",
+    "coordinator.diagnostics.stragglers": "coordinator.diagnostics.links.stragglers",
+    "coordinator.drill.": "coordinator.admin.drill.",
+    "coordinator.fabric.": "coordinator.diagnostics.fabric.",
+    "coordinator.goodput.": "coordinator.policy.goodput.",
+    "coordinator.gpu_check.": "coordinator.admin.gpu_check.",
+    "coordinator.input_files": "coordinator.config.input_files",
+    "coordinator.inspect.": "coordinator.admin.status.",
+    "coordinator.jobs.": "coordinator.operations.jobs.",
+    "coordinator.kubernetes.": "coordinator.schedulers.kubernetes.",
+    "coordinator.kubernetes.api": "coordinator.protocol.kubernetes_api",
+    "coordinator.lead.reports": "coordinator.operations.reports",
+    "coordinator.manifests": "coordinator.dataplane.manifests",
+    "coordinator.migration.": "coordinator.operations.migration.",
+    "coordinator.node.migration.": "coordinator.node.phases.migration.",
+    "coordinator.node.operations.": "coordinator.node.phases.",
+    "coordinator.open_repository": "coordinator.config.open_repository",
+    "coordinator.page_workers.": "coordinator.dataplane.page_workers.",
+    "coordinator.protocol.epochs": "coordinator.state.epochs",
+    "coordinator.protocol.page_stream": "coordinator.dataplane.page_stream",
+    "coordinator.records.": "coordinator.state.",
+    "coordinator.records.cluster_jobs.": "coordinator.state.jobs.storage.",
+    "coordinator.records.index.": "coordinator.state.jobs.index.",
+    "coordinator.records.jobs.": "coordinator.state.jobs.",
+    "coordinator.records.operations.": "coordinator.state.operations.",
+    "coordinator.recovery.evacuate": "coordinator.operations.migration.evacuate",
+    "coordinator.recovery.lost_trees": "coordinator.cluster.lost_trees",
+    "coordinator.recovery.node_survey": "coordinator.cluster.node_survey",
+    "coordinator.recovery.pod_migration": "coordinator.operations.migration.pods",
+    "coordinator.recovery.spares": "coordinator.cluster.spares",
+    "coordinator.redaction": "coordinator.host.redaction",
+    "coordinator.resource_limits": "coordinator.host.resource_limits",
+    "coordinator.resume.": "coordinator.recovery.resume.",
+    "coordinator.schedulers.slurm": "coordinator.schedulers.slurm.scheduler",
+    "coordinator.schedulers.slurm_client": "coordinator.schedulers.slurm.client",
+    "coordinator.schedulers.slurm_output": "coordinator.schedulers.slurm.output",
+    "coordinator.schedulers.slurm_start_check": "coordinator.schedulers.slurm.start_check",
+    "coordinator.settings": "coordinator.config.settings",
+    "coordinator.shares.": "coordinator.node.quotas.",
+    "coordinator.shares.memory": "coordinator.dataplane.memory_budget",
+    "coordinator.shares.writer": "coordinator.dataplane.budgeted_writer",
+    "coordinator.signals": "coordinator.host.signals",
+    "coordinator.slurm_allocation": "coordinator.host.slurm_allocation",
+    "coordinator.state": "coordinator.state.directory",
+    "coordinator.state_permissions": "coordinator.state.permissions",
+    "coordinator.store_transfer.": "coordinator.admin.import_export.",
+    "coordinator.strict_yaml": "coordinator.config.strict_yaml",
+    "coordinator.thread_priority": "coordinator.host.thread_priority",
+    "coordinator.trusted_paths": "coordinator.host.trusted_paths",
+    "snapshot.cost.": "snapshot.preflight.prediction.",
+    "snapshot.descriptors.": "snapshot.files.descriptors.",
+    "snapshot.export.": "snapshot.images.export.",
+    "snapshot.guard": "snapshot.process.guard",
+    "snapshot.image_edits.": "snapshot.images.edits.",
+    "snapshot.kernel_files.": "snapshot.files.proc_sys.",
+    "snapshot.launch": "snapshot.process.launch",
+    "snapshot.libraries.": "snapshot.files.libraries.",
+    "snapshot.metadata.": "snapshot.images.metadata.",
+    "snapshot.monitors": "snapshot.gpu.monitors",
+    "snapshot.network.nccl.": "snapshot.gpu.nccl.",
+    "snapshot.output.": "snapshot.files.job_log.",
+    "snapshot.tcp.": "snapshot.network.tcp.",
+    "snapshot.timing": "snapshot.kernel.timing",
+    "snapshot.tuning.": "snapshot.process.attributes.",
+    "snapshot.unix.": "snapshot.network.unix.",
+    "snapshot.work_folder": "snapshot.kernel.work_folder",
+}
+"""Today's name by the released name. A name that ends in a dot stands for all modules of that folder."""
+_RELEASED_NAMES = {present: released for released, present in _PRESENT_NAMES.items()}
+
+
+def present_name(released: str) -> str:
+    """Return today's name of a module of 56b7c01c."""
+    return _translate(released, _PRESENT_NAMES)
+
+
+def released_name(present: str) -> str:
+    """Return the name that one of today's modules had in 56b7c01c."""
+    return _translate(present, _RELEASED_NAMES)
+
+
+def _translate(module: str, table: Mapping[str, str]) -> str:
+    if not module.startswith(_PACKAGE):
+        return module
+    name = module.removeprefix(_PACKAGE)
+    if name in table:
+        return _PACKAGE + table[name]
+    # The innermost folder decides, since some folders have left the folder around them.
+    folder = name
+    while "." in folder:
+        folder = folder.rpartition(".")[0]
+        if f"{folder}." in table:
+            return _PACKAGE + table[f"{folder}."] + name.removeprefix(f"{folder}.")
+    return module
