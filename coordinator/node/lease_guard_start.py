@@ -14,8 +14,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
 from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, write_json
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobStore, tree_store
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.standbys import process_key
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs

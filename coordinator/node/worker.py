@@ -56,8 +56,8 @@ from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
 from cw_snapshot.coordinator.state.directory import BusyError, job_lock
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.state.operations.recording import Operation, operation
 from cw_snapshot.coordinator.state.requester import act_for

@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.ids import shorten_id
 from cw_snapshot.coordinator.state.jobs.local import (
     ARRIVING,
@@ -28,6 +27,7 @@ from cw_snapshot.coordinator.state.jobs.local import (
     tree_store,
     tree_stores,
 )
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.rollback_marks import has_stayed
 from cw_snapshot.coordinator.state.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
 from cw_snapshot.coordinator.state.jobs.start_findings import to_record, warnings

@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.state.directory import job_lock
 from cw_snapshot.coordinator.state.jobs import removal
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
 from tests.cli.conftest import Run
 
 

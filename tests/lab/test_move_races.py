@@ -11,8 +11,8 @@ import pytest
 
 from cw_snapshot.coordinator.state.directory import make_private_dir, write_json
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore, OpenMigration
-from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE
 from cw_snapshot.lab import network
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from tests.engine import eventually

@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     NoAnswer,
     RollbackQuestion,
 )
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.local import JobView, tree_store, tree_stores
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.rollback_marks import has_left, order_rollback, rollback_order
 from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, job_incarnation
 

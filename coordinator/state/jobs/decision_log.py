@@ -19,14 +19,6 @@ from cw_snapshot.coordinator.state.directory import make_private_dir, read_json,
 from cw_snapshot.coordinator.state.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
-PREPARED_FILE = "promise.json"
-"""The name of the file, in a job's folder, that says that this node is ready to commit a tree's migration and
-awaits the decision to commit or abort.
-"""
-FOOTPRINT_FILE = "footprint.json"
-"""The name of the file, in a job's folder, that lists what a migration has created on its target node, so
-that this can be removed if the migration dies. It exists until the node is ready to commit the migration.
-"""
 _KEPT = timedelta(days=90)
 """How long a node remembers whether a migration committed or aborted. A node that was unreachable may ask
 long afterwards.

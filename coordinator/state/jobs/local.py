@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.state.jobs.errors import (
     PartOfJobError,
 )
 from cw_snapshot.coordinator.state.jobs.index.node_index import NodeJobIndex
+from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.state.liveness import (
     RUNNING_LOCK,
     absence_is_certain,
@@ -287,11 +288,6 @@ class JobStore:
             return False
         if self._jobs.parent.parent.name != "trees":
             return True
-        from cw_snapshot.coordinator.state.jobs.decision_log import (  # it imports us
-            FOOTPRINT_FILE,
-            PREPARED_FILE,
-        )
-
         # The lock first: its holder may yet write these files.
         busy = lock_is_held(self.lock_path(job))
         return not (

@@ -17,8 +17,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import RemoveAnswer, Remov
 from cw_snapshot.coordinator.state import audit
 from cw_snapshot.coordinator.state.directory import BusyError, job_lock
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.rollback_marks import rescues_folder
 from cw_snapshot.coordinator.state.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.coordinator.state.owners import of_uid, owner_of

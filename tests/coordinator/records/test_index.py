@@ -25,9 +25,9 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.state.directory import StateDamagedError
 from cw_snapshot.coordinator.state.epochs import Epochs
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.index import backfill, entries
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, new_record, tree_store
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.state.jobs.user_view import UserJobRecords, running_jobs_of
 from cw_snapshot.snapshot.kernel import procfs

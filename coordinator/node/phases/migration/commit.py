@@ -23,8 +23,9 @@ from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, Mig
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
 from cw_snapshot.coordinator.state.directory import write_json
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.decision_log import PREPARED_FILE, DecisionLog
+from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
 from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.state.jobs.rollback_marks import mark_left
 from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, mark_arrived
 from cw_snapshot.errors import CwError, ExitCode

@@ -18,8 +18,8 @@ from cw_snapshot.coordinator.protocol.messages.migration import MigrationComplet
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.state.directory import make_private_dir, write_json
-from cw_snapshot.coordinator.state.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, discard_incarnation, new_record
+from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE
 from cw_snapshot.coordinator.state.jobs.standbys import builds_registry, container_log, mark_arriving
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
