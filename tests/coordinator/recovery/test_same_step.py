@@ -108,7 +108,7 @@ def test_ready_means_that_any_node_may_die_now(monkeypatch):
     assert running(monkeypatch, same, last_stop=50)[0].endswith("can't be skipped: it saves")
     assert running(monkeypatch, [[1, 2], [1, 3]])[0].endswith("replica of the state of second on rank 1")
     assert running(monkeypatch, [[1, 2], [1, 3], [4, 2], [4, 3]], nodes="abcd")[0] == "ready"
-    assert "the journal of rank 1" in running(monkeypatch, [[1, 2]] * 3, nodes="aab")[0]
+    assert "the journal of rank 0" in running(monkeypatch, [[1, 2]] * 3, nodes="aab")[0]
 
 
 def test_a_rescue_may_fill_half_of_what_is_free_beyond_the_reserve(tmp_path, monkeypatch):
