@@ -326,12 +326,10 @@ class Agent:
         return wire.Nothing()
 
     def ask(self, request: wire.Question) -> wire.Reply:
-        if _user() is not None and request.topic not in topics.FOR_USERS:
+        if _user() is not None and not topics.is_for_users(request.topic):
             raise NotPermittedError()
         question = json.loads(request.json)
-        if request.topic in ("nic-use", "ranks", "remove", "same-step"):
-            question["who"] = CALLER.get({})
-        answer = topics.answer(request.topic, self._node, self._settings, question)
+        answer = topics.answer(request.topic, self._node, self._settings, question, CALLER.get({}))
         return wire.Reply(json=json.dumps(answer))
 
     def forget_old_addresses(self) -> None:

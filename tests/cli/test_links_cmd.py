@@ -19,7 +19,7 @@ from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.diagnostics.fabric import monitor
 from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
-from cw_snapshot.coordinator.node.topics import FOR_USERS
+from cw_snapshot.coordinator.node.topics import is_for_users
 from cw_snapshot.coordinator.protocol.messages.probes import PROBE_READ
 from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
@@ -120,7 +120,7 @@ def test_only_root_learns_of_the_clusters_network() -> None:
     for words in (["links", "alice.job"], ["network", "probe"], ["status-page"]):
         with pytest.raises(OnlyForRootError):
             check(main, words, ["alice"], nodes=True)
-    assert PROBE_READ not in FOR_USERS
+    assert not is_for_users(PROBE_READ)
 
 
 def test_where_the_plugin_is(run: Run) -> None:

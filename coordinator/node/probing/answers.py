@@ -12,13 +12,10 @@ import socket
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
-from cw_snapshot.coordinator.protocol.messages import probes
-from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
     ALWAYS_ON_FILE,
@@ -29,7 +26,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
     ProbeRunQuestion,
     ProbeStartQuestion,
 )
-from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer, TopicHandler
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.state.directory import read_json, write_json
 from cw_snapshot.errors import CwError
 
@@ -79,7 +76,7 @@ _runs: dict[str, _OpenRun] = {}
 _lock = threading.RLock()
 
 
-def _open(node: str, settings: Settings, question: ProbeOpenQuestion) -> ProbeOpenAnswer:
+def open_run(node: str, settings: Settings, question: ProbeOpenQuestion) -> ProbeOpenAnswer:
     run, errors = _OpenRun(), {}
     for nic, address in question["nics"].items():
         try:
@@ -88,15 +85,15 @@ def _open(node: str, settings: Settings, question: ProbeOpenQuestion) -> ProbeOp
             errors[nic] = str(error.strerror)
     ports = {nic: receiver.getsockname()[1] for nic, receiver in run.receivers.items()}
     with _lock:
-        _stop(node, settings, question)
+        stop_run(node, settings, question)
         _runs[question["run"]] = run
-        run.deadline = threading.Timer(question["seconds"], _stop, [node, settings, question])
+        run.deadline = threading.Timer(question["seconds"], stop_run, [node, settings, question])
         run.deadline.daemon = True
         run.deadline.start()
     return {"ports": ports, "errors": errors}
 
 
-def _start(_node: str, settings: Settings, question: ProbeStartQuestion) -> NoAnswer:
+def start_run(_node: str, settings: Settings, question: ProbeStartQuestion) -> NoAnswer:
     with _lock:
         run = _find(question)
         try:
@@ -114,7 +111,7 @@ def _start(_node: str, settings: Settings, question: ProbeStartQuestion) -> NoAn
     return {}
 
 
-def _read(_node: str, _settings: Settings, question: ProbeReadQuestion) -> ProbeReadAnswer:
+def read_run(_node: str, _settings: Settings, question: ProbeReadQuestion) -> ProbeReadAnswer:
     with _lock:
         run = _find(question)
     if (probing := run.probing) is None:
@@ -137,7 +134,7 @@ def in_pod_network(node_network: Path = Path("/proc/1/ns/net")) -> bool:
         return True
 
 
-def _stop(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAnswer:
+def stop_run(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAnswer:
     with _lock:
         if question["run"] == ALWAYS_ON:
             (settings.state_dir / ALWAYS_ON_FILE).unlink(missing_ok=True)
@@ -177,11 +174,3 @@ def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> Non
                     run.receivers.popitem()[1].close()
         if run.closed.wait(_RESTART_SECONDS):
             return
-
-
-HANDLERS: dict[str, TopicHandler[Any, JsonObject]] = {
-    probes.PROBE_OPEN: probes.PROBE_OPEN.answered_by(_open),
-    probes.PROBE_START: probes.PROBE_START.answered_by(_start),
-    probes.PROBE_READ: probes.PROBE_READ.answered_by(_read),
-    probes.PROBE_STOP: probes.PROBE_STOP.answered_by(_stop),
-}

@@ -13,8 +13,7 @@ from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
-from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
-from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, TopicHandler
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
 from cw_snapshot.coordinator.state.jobs.local import JobState, JobView
 from cw_snapshot.coordinator.state.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
@@ -209,15 +208,3 @@ def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.Repl
 def drop(_node: str, settings: Settings, question: JobQuestion) -> NoAnswer:
     drop_rescues(settings.state_dir, question["job"])
     return {}
-
-
-HANDLERS: dict[str, TopicHandler[Any, JsonObject]] = {
-    asked.STATUS: asked.STATUS.answered_by(status),
-    asked.RESCUE: asked.RESCUE.answered_by(rescue),
-    asked.SAVE: asked.SAVE.answered_by(save),
-    asked.OFFER: asked.OFFER.answered_by(offer),
-    asked.FETCH: asked.FETCH.answered_by(fetch),
-    asked.REPLAY: asked.REPLAY.answered_by(replay),
-    asked.OUTCOME: asked.OUTCOME.answered_by(outcome),
-    asked.DROP: asked.DROP.answered_by(drop),
-}

@@ -1,7 +1,7 @@
 """The kinds of question (topics) that the coordinator can put to an agent by the gRPC method `Ask`, each with
 the types of its question and its answer.
 
-To add one, declare it here, and give it a handler in coordinator/node/topics.py. An older agent answers it
+To add one, declare it here, and give it a row in coordinator/node/topics.py. An older agent answers it
 with the error `unknown-topic`.
 """
 
@@ -28,12 +28,6 @@ class Topic(str, Generic[QuestionT, AnswerT]):
     """The name of one kind of question from the coordinator to an agent, with the types of the question and
     its answer.
     """
-
-    def answered_by(self, handler: TopicHandler[QuestionT, AnswerT]) -> TopicHandler[Any, JsonObject]:
-        """Return `handler` unchanged, typed so that the agent can call it with parsed JSON; mypy checks that
-        it fits this topic's question and answer.
-        """
-        return handler
 
 
 class NoAnswer(TypedDict):

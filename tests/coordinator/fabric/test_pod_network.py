@@ -30,7 +30,7 @@ def test_an_agent_knows_whose_network_it_has(monkeypatch, tmp_path):
 def test_an_agent_says_so_with_each_reading(monkeypatch):
     monkeypatch.setattr(answers, "in_pod_network", lambda: True)
     monkeypatch.setitem(answers._runs, "a", answers._OpenRun(probing=SimpleNamespace(read=lambda _: {})))
-    assert answers._read("n1", None, {"run": "a"}) == {"pod_network": True}
+    assert answers.read_run("n1", None, {"run": "a"}) == {"pod_network": True}
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.probing import answers, run
 from cw_snapshot.coordinator.node.probing.counting import ArrivalCounter
 from cw_snapshot.coordinator.node.probing.prober import Prober, ReceivedProbe, open_receiver
@@ -114,7 +115,7 @@ def falls_silent(peer):
 @pytest.mark.usefixtures("patient")
 def test_a_run_stops_by_itself(peer, tmp_path, monkeypatch):
     def ask(topic, question):
-        return answers.HANDLERS[topic]("n1", Settings(state_dir=tmp_path), question)
+        return topics.answer(topic, "n1", Settings(state_dir=tmp_path), question, {})
 
     with answers._lock:  # the deadline waits for it, so it can't come before the first probe
         opened = ask(

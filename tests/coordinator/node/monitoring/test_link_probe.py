@@ -11,7 +11,7 @@ from tests.engine import eventually
 
 def ask(topic: str, **question: Any) -> Any:
     unused: Any = None
-    return topics.answer(topic, "n1", unused, {"key": "right", "patience": 60} | question)
+    return topics.answer(topic, "n1", unused, {"key": "right", "patience": 60} | question, {})
 
 
 def test_only_the_key_gets_data() -> None:

@@ -6,7 +6,6 @@ from dataclasses import fields
 
 import pytest
 
-from cw_snapshot.coordinator.node import topics as handlers
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, NicReading, SensorReadings
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import records, topics
@@ -38,10 +37,3 @@ def test_a_record_has_the_fields_of_its_dataclass(message: type, record: type) -
 )
 def test_policies_read_every_field_of_a_health_answer(message: type, model: type[SensorReadings]) -> None:
     assert set(message.__annotations__) == set(model.model_fields)
-
-
-def test_every_topic_has_a_handler_of_its_own() -> None:
-    declared = [value for value in vars(topics).values() if isinstance(value, topics.Topic)]
-    assert len({handlers._handler(str(topic)) for topic in declared}) == len(declared) > 0
-    with pytest.raises(handlers.UnknownTopicError):
-        handlers._handler("weather")

@@ -1,0 +1,56 @@
+"""The agent's table of topics. It names handlers as text, so these tests check what mypy can't."""
+
+import inspect
+from typing import get_args, get_origin, get_type_hints
+
+import pytest
+
+from cw_snapshot.coordinator.node import topics as routing
+from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+
+
+def declared_types():
+    """Return the types of question and answer for each declared topic."""
+    types = {}
+    for module in (checkup, containers, probes, same_step, topics):
+        hints = get_type_hints(module)
+        for name, topic in vars(module).items():
+            if isinstance(topic, topics.Topic):
+                types[topic] = get_args(hints.get(name) or topic.__orig_class__)
+    return types
+
+
+def test_every_topic_has_a_handler_of_its_own():
+    assert routing.ROUTES.keys() == declared_types().keys()
+    assert len({route.load() for route in routing.ROUTES.values()}) == len(routing.ROUTES)
+
+
+@pytest.mark.parametrize("topic", routing.ROUTES)
+def test_a_handler_has_the_types_of_its_topic(topic):
+    # A handler's module may import the types only for mypy.
+    signature = inspect.signature(routing.ROUTES[topic].load(), locals=vars(topics), eval_str=True)
+    _, _, question = signature.parameters.values()
+    assert (question.annotation, signature.return_annotation) == declared_types()[topic]
+
+
+def test_the_agent_fills_in_every_field_for_the_caller():
+    for topic, (question, _) in declared_types().items():
+        kinds = get_args(question) if get_origin(question) else [question]
+        assert routing.ROUTES[topic].needs_caller == any("who" in kind.__annotations__ for kind in kinds), (
+            topic
+        )
+
+
+def test_a_question_cannot_name_its_own_caller(monkeypatch):
+    monkeypatch.setattr(routing.TopicRoute, "load", lambda _: lambda _node, _settings, question: question)
+    assert routing.answer(topics.REMOVE, "n1", None, {"who": {"uid": 0}}, {"uid": 7}) == {"who": {"uid": 7}}
+
+
+def test_users_may_ask_only_about_their_jobs_and_the_repository():
+    open_to_users = set(filter(routing.is_for_users, [*routing.ROUTES, "weather"]))
+    assert open_to_users == {"cache", "listeners", "ranks", "remove", "repository", "same-step", "sockets"}
+
+
+def test_an_unknown_topic_is_refused():
+    with pytest.raises(routing.UnknownTopicError):
+        routing.answer("weather", "n1", None, {}, {})
