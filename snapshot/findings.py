@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
@@ -33,7 +33,11 @@ class Severity(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check: what was found, the evidence for it, and what to do about it."""
+    """The result of one check: what was found, the evidence for it, and what to do about it.
+
+    `what`, `evidence` and `fix` are for people. Code decides by `code` and by the fields after those, which
+    stay in the process that made the check: older releases refuse JSON with more fields.
+    """
 
     code: str
     """The identifier of this kind of finding, which stays the same across releases, for example
@@ -44,14 +48,28 @@ class Finding:
     evidence: str = ""
     """Where the check found the problem: a pid, descriptor or path."""
     fix: str = ""
+    pid: int = field(default=0, compare=False)
+    """The process that it is about; 0 if the check does not say."""
+    target: str = field(default="", compare=False)
+    """The descriptor or mapping that it is about, as /proc names it, such as `socket:[123]`."""
+    inconclusive: bool = field(default=False, compare=False)
+    """Whether it says only that the check could not be made."""
 
     def to_json(self) -> dict[str, Any]:
-        return {**asdict(self), "severity": self.severity.name.lower()}
+        return {
+            "code": self.code,
+            "severity": self.severity.name.lower(),
+            "what": self.what,
+            "evidence": self.evidence,
+            "fix": self.fix,
+        }
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Finding:
-        """Parse what :meth:`to_json` wrote on another node."""
-        return cls(**{**document, "severity": Severity[document["severity"].upper()]})
+        """Parse what :meth:`to_json` wrote on another node. Fields of newer releases are ignored."""
+        severity = Severity[document["severity"].upper()]
+        texts = {name: document[name] for name in ("evidence", "fix") if name in document}
+        return cls(document["code"], severity, document["what"], **texts)
 
     def at(self, place: str) -> Finding:
         """Return a copy whose evidence begins with the name of a node or container."""
@@ -62,9 +80,9 @@ class Finding:
         return f"{text}; fix: {self.fix}" if self.fix else text
 
 
-def refusal(code: str, what: str, evidence: str, fix: str) -> Finding:
+def refusal(code: str, what: str, evidence: str, fix: str, *, pid: int = 0) -> Finding:
     """Return a finding that refuses the take or restore."""
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+    return Finding(code, Severity.REFUSAL, what, evidence, fix, pid=pid)
 
 
 def refusals(findings: Iterable[Finding]) -> list[Finding]:

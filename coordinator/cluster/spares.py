@@ -226,8 +226,9 @@ class NodeReplacement:
                 elif (who := store.holder(spare_key(node))) and not who.startswith(own):
                     return {node: f"is about to get {who}"}
             except BusyError as error:
-                if (who := "".join(error.evidence)).startswith(own):
-                    raise BusyError(job=self._job.id, evidence=[who.removeprefix(own)]) from error
+                who = error.holder
+                if who.startswith(own):
+                    raise BusyError(job=self._job.id, holder=who.removeprefix(own)) from error
                 return {node: f"is about to get {who if who.startswith('job ') else 'another job'}"}
         if not must_be_idle:
             return {}

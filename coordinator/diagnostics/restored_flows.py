@@ -20,7 +20,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoQuestion
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
-NOT_CHECKED = "not checked whether restored TCP connections pass"
 _CODE = "restored-flows"
 _NODES = 4
 """How many nodes are tested. A few are enough, because a cluster has one kind of network."""
@@ -53,7 +52,8 @@ def check_flows(
 
 
 def _not_checked(why: str) -> Finding:
-    return Finding(_CODE, Severity.OK, f"{NOT_CHECKED}: {why}")
+    what = f"not checked whether restored TCP connections pass: {why}"
+    return Finding(_CODE, Severity.OK, what, inconclusive=True)
 
 
 def _probe(client: AgentClient, limit: timedelta) -> Finding | None:

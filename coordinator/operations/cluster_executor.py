@@ -427,7 +427,7 @@ class ClusterExecutor(Executor):
                 with recorded, ExitStack() as leased:
                     yield placed
         except InterruptedBySignalError as error:
-            raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
+            raise failures.RestoreAbortedError(cause=error.message) from error
 
     @contextmanager
     def _leased(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError, TakeAbortedError
@@ -22,6 +22,11 @@ class RestoreAbortedError(CwError):
 
     code = "restore-aborted"
     exit_code = ExitCode.ABORTED
+
+    def __init__(self, *, cause: str, fix: str = "", evidence: Sequence[str] = ()) -> None:
+        """:param fix: the advice of the error that was the cause, if it has any."""
+        super().__init__(cause=cause, fix=fix or "restore again.", evidence=evidence)
+        self.only_needs_another_try = not fix
 
 
 class RestoreInDoubtError(CwError):
@@ -112,7 +117,7 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
     for error in done.errors.values():
         if error.code in ("container-too-small", "not-guarded"):  # an older snapshot would fail alike
             return error
-    fix = worst.fix if worst is not None and worst.fix else "restore again."
+    fix = worst.fix if worst is not None else ""
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
 
 

@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.host.signals import (
 )
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.failures import RestoreAbortedError
 from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of, return_to_first_nodes
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
@@ -88,7 +89,6 @@ if the take caught the job in the middle of writing a checkpoint file, that file
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
 _TAKEN_OVER = ("hold-lost", "old-epoch")
-_RETURNS = ", by whose address the job knows it"
 _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
 
@@ -147,6 +147,7 @@ class Recovery:
         )
         self._report = RecoverReport(request.job)
         self._timer = RecoveryTimer(self._report, cluster, request.step_pattern)
+        self._placement_notes: list[str] = []
         self._refusals: list[str] = []
         """The scheduler's errors about releasing or draining nodes. They are reported even if the recovery
         starts over.
@@ -351,11 +352,14 @@ class Recovery:
     def _note_trees(self, job: ClusterJob, chosen: Sequence[str], nodes: Sequence[str]) -> None:
         """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
         self._report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(chosen)]
-        self._report.notes[:] = [note for note in self._report.notes if not note.endswith(_RETURNS)] + [
-            f"tree {tree} returns to {node}{_RETURNS}"
+        # A later try may choose other nodes, so its notes replace those of the try before.
+        kept = [note for note in self._report.notes if note not in self._placement_notes]
+        self._placement_notes = [
+            f"tree {tree} returns to {node}, by whose address the job knows it"
             for tree, node in enumerate(chosen)
             if node != nodes[tree] == job.nodes[tree]
         ]
+        self._report.notes[:] = kept + self._placement_notes
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
@@ -600,6 +604,7 @@ def _advice(error: CwError, job: str) -> str:
     `cw-snapshot stop`, and a stopped job can't be recovered.
     """
     again = f"`cw-snapshot recover {job}`, with the same options, tries again."
-    if error.code == "restore-unsure" or error.fix == "restore again.":
+    has_no_other_advice = isinstance(error, RestoreAbortedError) and error.only_needs_another_try
+    if error.code == "restore-unsure" or has_no_other_advice:
         return again
     return f"{error.fix} {again}".lstrip() if error.exit_code is ExitCode.ABORTED else error.fix

@@ -6,7 +6,7 @@ import fcntl
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import fields
 from pathlib import Path
@@ -37,6 +37,12 @@ class BusyError(CwError):
 
     code = "busy"
     exit_code = ExitCode.REFUSED
+
+    def __init__(self, *, job: str, holder: str = "", evidence: Sequence[str] = ()) -> None:
+        """:param holder: who has the lock or the hold, as that process has described itself; "" if unknown.
+        """
+        super().__init__(job=job, evidence=[holder, *evidence] if holder else evidence)
+        self.holder = holder
 
 
 class NotPermittedError(CwError):
@@ -243,7 +249,7 @@ def job_lock(path: Path, job: str) -> Iterator[None]:
         try:
             _lock(fd)
         except BlockingIOError as error:
-            raise BusyError(job=job, evidence=lock_holder(fd)) from error
+            raise BusyError(job=job, holder="".join(lock_holder(fd))) from error
         if not os.fstat(fd).st_nlink:  # `rm-job` had it, and the next command locks a new file
             raise BusyError(job=job)
         _wait_for_check(path)

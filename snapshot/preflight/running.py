@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 
@@ -72,8 +72,12 @@ def _is_shown_warning(finding: Finding) -> bool:
 
 
 def _shortened(finding: Finding) -> Finding:
-    texts = (text[:_LONGEST] for text in (finding.what, finding.evidence, finding.fix))
-    return Finding(finding.code, finding.severity, *texts)
+    return replace(
+        finding,
+        what=finding.what[:_LONGEST],
+        evidence=finding.evidence[:_LONGEST],
+        fix=finding.fix[:_LONGEST],
+    )
 
 
 def _kind(finding: Finding) -> tuple[str, str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from dataclasses import astuple
 from typing import Any
 
 from cw_snapshot.cli.base import result_pickles
@@ -10,6 +11,7 @@ from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
 from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
 from cw_snapshot.errors import ExitCode, LimitError
 from cw_snapshot.legacy.pickles import ReleasedUnpickler
+from cw_snapshot.snapshot.findings import Finding, Severity
 
 
 class ReleasedClient(ReleasedUnpickler):
@@ -38,3 +40,14 @@ def test_a_released_client_can_read_the_reports() -> None:
         assert not hasattr(ReleasedClient(io.BytesIO(data)).load(), unknown)
         assert result_pickles.loads(data, 0) == sent
     assert ReleasedClient(io.BytesIO(result_pickles.dumps(take))).load().local.to_json()["processes"] == 3
+
+
+def test_findings_of_a_released_agent_get_the_newer_fields(monkeypatch) -> None:
+    sent = TakeReport(
+        "job", local=TreeTakeReport("job", findings=[Finding("a", Severity.WARNING, "b", pid=7)])
+    )
+    with monkeypatch.context() as older:
+        older.setattr(Finding, "__getstate__", lambda finding: list(astuple(finding)[:5]))
+        data = result_pickles.dumps(sent)
+    (finding,) = result_pickles.loads(data, 0).findings
+    assert (finding.at("n1").evidence, finding.pid) == ("n1", 0)

@@ -15,7 +15,6 @@ from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestReport
 from cw_snapshot.coordinator.diagnostics.links.faults import rate_text
 from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest
 from cw_snapshot.coordinator.diagnostics.node_checkups import answered
-from cw_snapshot.coordinator.diagnostics.restored_flows import NOT_CHECKED
 from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer
 from cw_snapshot.coordinator.protocol.messages.probes import NicFactsJson
 from cw_snapshot.coordinator.schedulers.host_lists import compress
@@ -48,9 +47,7 @@ def left_out(answers: Mapping[str, object], what: str) -> list[Finding]:
 def cluster(findings: Sequence[Finding]) -> list[Finding]:
     """Return `doctor`'s findings, with a warning where it only notes that it could not check."""
     return [
-        replace(one, severity=max(one.severity, Severity.WARNING))
-        if one.what.startswith(NOT_CHECKED)
-        else one
+        replace(one, severity=max(one.severity, Severity.WARNING)) if one.inconclusive else one
         for one in findings
     ]
 

@@ -59,7 +59,6 @@ reset nor a reboot.
 _PERSISTENT_SECONDS = 30.0
 """After how many seconds a NIC without carrier, or a hanging GPU driver, makes a node unhealthy."""
 _MIN_SLOW_REPORTS = 3
-_NIC_ERRORS = "errors within"
 _BOM = "\ufeff"
 
 
@@ -113,13 +112,10 @@ class HealthIssue:
     """Whether the issue is a GPU fault that leaves the GPU's memory lost or unreachable, so that it is too
     late to migrate the job.
     """
-
-    @property
-    def counts_bad_frames(self) -> bool:
-        """Whether it is a NIC's count of errors. A switch that forwards a frame before its end has arrived
-        (cut-through) passes damaged ones on, so they may come from any link on their way.
-        """
-        return self.sign == "nic" and _NIC_ERRORS in self.evidence
+    counts_bad_frames: bool = False
+    """Whether it is a NIC's count of errors. A switch that forwards a frame before its end has arrived
+    (cut-through) passes damaged ones on, so they may come from any link on their way.
+    """
 
     def __str__(self) -> str:
         return f"{self.node} ({self.sign}): {self.evidence}"
@@ -141,7 +137,8 @@ def issues_from_readings(
         if nic.flaps >= rules.nic_flaps:
             yield HealthIssue(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
         if nic.errors >= rules.nic_errors:
-            yield HealthIssue(node, "nic", f"{nic.name} had {nic.errors} {_NIC_ERRORS} {window}")
+            evidence = f"{nic.name} had {nic.errors} errors within {window}"
+            yield HealthIssue(node, "nic", evidence, counts_bad_frames=True)
         if nic.down_for is not None and (spare or nic.down_for >= _PERSISTENT_SECONDS):
             yield HealthIssue(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
     if readings.driver_silent_for >= _PERSISTENT_SECONDS:

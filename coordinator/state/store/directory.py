@@ -100,7 +100,7 @@ class DirectoryStore(ClusterStore):
             try:
                 held.enter_context(job_lock(path, path.stem))
             except BusyError as error:
-                raise busy_error(key, _noted_holder(path) or "".join(error.evidence)) from error
+                raise busy_error(key, _noted_holder(path) or error.holder) from error
             with suppress(OSError):  # a full disk must not keep a job from being stopped
                 if who or path.stat().st_size:
                     path.write_text(who, errors="replace")

@@ -155,7 +155,7 @@ class ClusterStore(ABC):
         Leaving the block never raises.
 
         :param who: what those who are refused are told; by default the machine, pid and command.
-        :raises BusyError: somebody else holds it; the evidence says who.
+        :raises BusyError: somebody else holds it; its `holder` says who.
         """
 
     @abstractmethod
@@ -249,7 +249,7 @@ def readable_documents(
 
 def busy_error(key: str, who: str) -> BusyError:
     """Return the error for a key that `who` holds."""
-    return BusyError(job=PurePosixPath(key).stem, evidence=[who] if who else [])
+    return BusyError(job=PurePosixPath(key).stem, holder=who)
 
 
 def this_process() -> str:

@@ -28,29 +28,33 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Yield a refusal for each descriptor or mapping of a running job whose type can't be restored, unless
     the job closes it during the check.
     """
-    for row, evidence in rows(facts):
-        if row.refusal:
-            yield replace(row.refusal, evidence=evidence)
+    classifier = _Classifier({process.member.pid for process in facts})
+    for process in facts:
+        for row, place, target in _rows(process, classifier):
+            if row.refusal:
+                evidence = f"{process.who} {place} -> {target}"
+                yield replace(row.refusal, evidence=evidence, pid=process.member.pid, target=target)
 
 
-def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
-    """Yield the type (a row of `table.py`) of each descriptor and mapping of these processes, with a text
-    that names it in messages.
+def _rows(process: ProcessInfo, classifier: _Classifier) -> Iterator[tuple[DescriptorType, str, str]]:
+    """Yield the type (a row of `table.py`) of each descriptor and mapping of a process, with its place in
+    the process and its name in /proc.
     """
-    reader = _Classifier({one.member.pid for one in facts})
-    for one in facts:
-        pid = one.member.pid
-        for d in one.descriptors:
-            with suppress(*_GONE):
-                row = reader.descriptor(pid, d)
-                if not row.refusal or os.readlink(f"/proc/{pid}/fd/{d.fd}") == d.target:  # numbers are reused
-                    yield row, f"{one.who} fd {d.fd} -> {d.target}"
-        for m in {m.name: m for m in one.mappings}.values():
-            with suppress(*_GONE):
-                yield reader.mapping(one, m), f"{one.who} mapping -> {m.name}"
-        with suppress(OSError):
-            if (program := os.readlink(f"/proc/{pid}/exe")).startswith("/memfd:"):
-                yield table.MEMFD_PROGRAM, f"{one.who} exe -> {program}"
+    pid = process.member.pid
+    for descriptor in process.descriptors:
+        with suppress(*_GONE):
+            row = classifier.descriptor(pid, descriptor)
+            # The job may have closed it since, and have used its number again.
+            if not row.refusal or os.readlink(f"/proc/{pid}/fd/{descriptor.fd}") == descriptor.target:
+                yield row, f"fd {descriptor.fd}", descriptor.target
+    mappings_by_name = {mapping.name: mapping for mapping in process.mappings}
+    for name, mapping in mappings_by_name.items():
+        with suppress(*_GONE):
+            yield classifier.mapping(process, mapping), "mapping", name
+    with suppress(OSError):
+        program = os.readlink(f"/proc/{pid}/exe")
+        if program.startswith("/memfd:"):
+            yield table.MEMFD_PROGRAM, "exe", program
 
 
 class _Classifier:

@@ -58,10 +58,11 @@ def finding_for(one: ExternalConnection) -> Finding | None:
     end, name = one.end, diag.name_text(one.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
     peer = " ".join(filter(None, (name or client, one.program and f"({one.program})")))
-    evidence = f"{one.holder} -> {peer or 'its other end'}, socket:[{end.inode}]"
+    target = f"socket:[{end.inode}]"
+    evidence = f"{one.holder} -> {peer or 'its other end'}, {target}"
 
     def refuse(why: str, fix: str) -> Finding:
-        return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix)
+        return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target)
 
     if end.type == socket.SOCK_DGRAM and name:
         return None
@@ -81,7 +82,7 @@ def finding_for(one: ExternalConnection) -> Finding | None:
         return None
     what = "a unix connection to a process outside the job: after a restore the job finds it closed"
     fix = "make sure that the job reconnects and survives SIGPIPE, or start the other process as part of it"
-    return Finding(CLOSED, Severity.WARNING, what, evidence, fix)
+    return Finding(CLOSED, Severity.WARNING, what, evidence, fix, target=target)
 
 
 def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
@@ -127,6 +128,7 @@ def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Findi
                 f"{_NOT_DUMPABLE}: it was made in another network namespace",
                 f"{process.who} fd {fd} -> socket:[{inode}]",
                 "close it before the take",
+                target=f"socket:[{inode}]",
             )
 
 

@@ -169,6 +169,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             f"{who} {evidence[0]}",
             "start the job with `cw-snapshot run --gpu`, whose library recreates communicators. That needs "
             "NCCL as a shared library, and agents of this version",
+            pid=one.member.pid,
         )
     environment = initial_environment(one.member.pid)
     if any(name.startswith("pt_nccl") for name in names):
@@ -182,6 +183,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             "if the process uses NCCL after a restore, it may hang or mix up its data",
             f"{who} {', '.join(wrong)}",
             _START_FIX,
+            pid=one.member.pid,
         )
     yield from sharing_findings.findings(one)
     # The next two signs are side effects. They also show in a process that has not loaded our library.
@@ -191,6 +193,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             "the process shares GPU memory or events with others, which the driver can't checkpoint",
             f"{who} {ipc[0]}",
             "don't pass CUDA tensors to other processes",
+            pid=one.member.pid,
         )
     # Each CUDA context maps this device once.
     if (mapped := sum(m.name == _UVM for m in one.mappings)) > (contexts := _contexts(one, gpus)):

@@ -4,7 +4,6 @@ nothing of them is left.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
@@ -67,7 +66,7 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     going = {s["pid"]: resolved | ({_RDMA} if s["pid"] in closing else set()) for s in statuses}
 
     def goes(finding: Finding) -> bool:
-        mine = going.get(_pid_of(finding), ())
+        mine = going.get(finding.pid, ())
         code = _RDMA if _is_about_rdma(finding) else finding.code
         return code in mine or (code == _CONNECTIONS and bool(statuses))
 
@@ -100,16 +99,11 @@ def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo
     """
     paths = (*rdma.OPEN_FILES, rdma.DMABUF)
     holders = {one.member.pid for one in facts if any(name.startswith(paths) for name in one.files)}
-    return [one for one in findings if not _is_about_rdma(one) or _pid_of(one) in holders]
+    return [one for one in findings if not _is_about_rdma(one) or one.pid in holders]
 
 
 def _is_about_rdma(finding: Finding) -> bool:
-    return finding.code == _RDMA or finding.evidence.endswith(f" -> {rdma.DMABUF}")
-
-
-def _pid_of(finding: Finding) -> int:
-    found = re.match(r"pid (\d+)", finding.evidence)
-    return int(found[1]) if found else 0
+    return finding.code == _RDMA or finding.target == rdma.DMABUF
 
 
 def _rdma_users(
@@ -119,7 +113,7 @@ def _rdma_users(
     refusal for each in which NCCL has also opened them itself, beside the plugin. It never closes those.
     """
     closing = {s["pid"] for s in statuses if s["verbs"]}
-    others = {_pid_of(one) for one in findings if one.code == _RDMA} & {s["pid"] for s in statuses} - closing
+    others = {one.pid for one in findings if one.code == _RDMA} & {s["pid"] for s in statuses} - closing
     with_plugin = sorted(pid for pid in others if plugin_control.rdma_rails(pid))
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"

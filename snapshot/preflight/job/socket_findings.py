@@ -48,13 +48,9 @@ def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding
         time.sleep(_SCAN_INTERVAL.total_seconds())
         with suppress(trees.TreeGoneError, OSError):
             tree = trees.find(tree.root.pid)
-            again = set(map(_socket, findings(tree, gather(tree))))
-            found = [one for one in found if one.code not in _OUTSIDE or _socket(one) in again]
+            again = {finding.target for finding in findings(tree, gather(tree))}
+            found = [one for one in found if one.code not in _OUTSIDE or one.target in again]
     return found
-
-
-def _socket(finding: Finding) -> str:
-    return finding.evidence.rpartition(" ")[2]
 
 
 def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:

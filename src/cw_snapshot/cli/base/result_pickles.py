@@ -61,6 +61,8 @@ def loads(data: bytes, status: int) -> object:
         result.exit_code = ExitCode(status)
         result.code = vars(result).get("_code", result.code)
     _fill_defaults(result)
+    if isinstance(local := getattr(result, "local", None), SimpleNamespace):
+        _fill_defaults(local.findings)
     return result
 
 
@@ -110,6 +112,8 @@ def _as_relayed(error: CwError) -> Any:
 
 def _fill_defaults(value: Any) -> None:
     """Give a dataclass, and those in it, the fields that the sender's release did not have."""
+    for item in value if isinstance(value, list) else ():
+        _fill_defaults(item)
     for field in fields(value) if is_dataclass(value) else ():
         if not hasattr(value, field.name):
             default = field.default if field.default_factory is MISSING else field.default_factory()
