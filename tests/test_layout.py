@@ -32,6 +32,12 @@ def test_the_package_links_to_the_folders_at_the_top() -> None:
     assert [(PACKAGE / name).resolve() for name in LINKED] == [(PROJECT / name).resolve() for name in LINKED]
 
 
+def test_no_link_leads_nowhere() -> None:
+    listed = subprocess.check_output(["git", "-C", PROJECT, "ls-files"], text=True).splitlines()
+    links = [PROJECT / name for name in listed if (PROJECT / name).is_symlink() and "/golden/" not in name]
+    assert links and [link for link in links if not link.exists()] == []
+
+
 def test_no_folder_but_cli_holds_too_many_modules() -> None:
     folders = (PROJECT / "native", PROJECT / "cuda_ckpt_c")
     native = [path for folder in folders for path in folder.rglob("*") if path.suffix in (".c", ".cc")]

@@ -1,4 +1,4 @@
-"""The owner of a job, from its record. For the owners of snapshots see :mod:`cw_snapshot.storage.owners`."""
+"""The owner of a job, from its record. For the owners of snapshots see :mod:`cw_snapshot.storage.catalog.owners`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
  * never fills with them (docs/guides/snapshots.md).
  *
  * cw-init keeps the pipe's read end as its descriptor 0 and the log as 1. A take finds them there
- * (snapshot/output_log.py).
+ * (snapshot/files/job_log/log_pipe.py).
  */
 #ifndef CW_INIT_LOG_H
 #define CW_INIT_LOG_H
