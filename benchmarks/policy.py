@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, now_text
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text
 from cw_snapshot.snapshot.kernel import procfs
 
 JOBS = 1000

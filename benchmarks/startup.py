@@ -15,7 +15,7 @@ from cw_snapshot.cli.main import COMMANDS
 from cw_snapshot.cli.policy_cmd import POLICY_COMMANDS
 from cw_snapshot.cli.repo_cmd import REPO_COMMANDS
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 
 MOST_SECONDS = 0.2
 TAKES = 200

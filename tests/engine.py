@@ -16,8 +16,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState
 from cw_snapshot.snapshot.kernel import procfs, tree, work_folder
 from cw_snapshot.snapshot.memory.shadows import keeper
 from cw_snapshot.storage.backends.urls import open_backend

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA, ClusterFile, EtcdConfig
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import PREFIX, ROOT, LabEtcd
 

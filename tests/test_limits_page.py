@@ -17,12 +17,12 @@ from cw_snapshot.coordinator.node.quotas import calls, connections
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
+from cw_snapshot.coordinator.records.jobs import local
+from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
+from cw_snapshot.coordinator.records.operations import expiry
+from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.schedulers import host_lists
 from cw_snapshot.coordinator.standby import request, service
-from cw_snapshot.coordinator.state.jobs import local
-from cw_snapshot.coordinator.state.jobs.index.entries import RECENT
-from cw_snapshot.coordinator.state.operations import expiry
-from cw_snapshot.coordinator.state.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.take import closed_files, own_inputs

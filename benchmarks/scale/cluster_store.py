@@ -30,11 +30,11 @@ from benchmarks.report import Row, at_most
 from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import now_text
-from cw_snapshot.coordinator.state.operations.recording import operation
-from cw_snapshot.coordinator.state.store.etcd.health import DEFAULT_QUOTA
-from cw_snapshot.coordinator.state.store.etcd.keys import EtcdKeys
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.operations.recording import operation
+from cw_snapshot.coordinator.records.store.etcd.health import DEFAULT_QUOTA
+from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
 from cw_snapshot.lab.etcd import LabEtcd
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository

@@ -38,7 +38,7 @@ from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.snapshot.images.metadata.describe import SCHEMA
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository

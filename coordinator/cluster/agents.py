@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.event_loop import open_channel, wait_for
-from cw_snapshot.coordinator.state.requester import identify_requester, origin
+from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.errors import CwError, ExitCode
 
 CALL_TIMEOUT = timedelta(seconds=10)

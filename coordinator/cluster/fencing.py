@@ -12,7 +12,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_all
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError, ExitCode
 
 

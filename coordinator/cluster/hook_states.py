@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
     HookQuestion,
 )
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import (
     UNWATCHED_STEPS,

@@ -14,9 +14,9 @@ from functools import partial
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import start_checks
+from cw_snapshot.coordinator.cluster import leases, start_checks
 from cw_snapshot.coordinator.cluster.agents import (
     CALL_TIMEOUT,
     Cluster,
@@ -20,8 +20,7 @@ from cw_snapshot.coordinator.cluster.agents import (
 )
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
@@ -29,12 +28,12 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, wit
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.state.jobs.local import now_text
-from cw_snapshot.coordinator.state.operation_records import JobBeingRestoredError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
@@ -419,7 +418,7 @@ def start(
     if request.nproc_per_node is not None and is_torchrun(request.command):
         raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
     if request.lease:
-        job_leases.check_term(cluster, request.lease)
+        leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):
         known = jobs.find(request.job)
         before, epoch = nodes_that_may_run(jobs, known), jobs.epoch(request.job)
@@ -457,7 +456,7 @@ def start(
             starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
             answers, still_held = {}, partial(jobs.confirm, request.job) if jobs.shared else None
             try:
-                with job_leases.leased_start(
+                with leases.leased_start(
                     record, with_witnesses_of(record, cluster).only(living), request.lease, still_held
                 ):
                     jobs.save(record)

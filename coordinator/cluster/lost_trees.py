@@ -12,8 +12,8 @@ from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, first_start_of
-from cw_snapshot.coordinator.state.owners import owner_of, owner_of_commit
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, first_start_of
+from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord, assess_loss, 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 
 

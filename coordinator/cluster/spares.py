@@ -15,12 +15,12 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
 from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.store.interface import Hold, this_process
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, spare_key
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError, reasons_by_node
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.store.interface import Hold, this_process
 from cw_snapshot.errors import CwError, ExitCode
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
 
 

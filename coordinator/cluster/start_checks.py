@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 

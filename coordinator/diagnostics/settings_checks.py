@@ -70,7 +70,7 @@ def check_cluster(
 
 def check_store(settings: Settings) -> list[Finding]:
     """Examine the cluster's store, if the cluster file names one."""
-    from cw_snapshot.coordinator.state.store.opening import open_store
+    from cw_snapshot.coordinator.records.store.opening import open_store
 
     try:
         store = open_store(settings)

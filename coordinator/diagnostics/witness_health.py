@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
 from cw_snapshot.coordinator.protocol.lease_rules import majority
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 _NAMED_JOBS = 5

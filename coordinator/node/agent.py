@@ -44,11 +44,11 @@ from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import NotPermittedError
-from cw_snapshot.coordinator.state.epochs import Epochs
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.local import (
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import NotPermittedError
+from cw_snapshot.coordinator.records.epochs import Epochs
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobState,
     JobStore,
@@ -56,10 +56,10 @@ from cw_snapshot.coordinator.state.jobs.local import (
     check_name,
     tree_stores,
 )
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, pid_of
-from cw_snapshot.coordinator.state.jobs.termination import stop
-from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
-from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_of
+from cw_snapshot.coordinator.records.jobs.termination import stop
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs

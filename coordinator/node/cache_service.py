@@ -43,7 +43,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheQuestion,
     CacheSettle,
 )
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, tree_stores
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
 from cw_snapshot.storage.errors import ObjectMissingError

@@ -13,10 +13,10 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
-from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, write_json
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobStore, tree_store
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.standbys import process_key
+from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths

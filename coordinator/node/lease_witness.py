@@ -20,8 +20,13 @@ from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
 from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, LeaseAnswer, LeaseQuestion
-from cw_snapshot.coordinator.state.directory import StateDamagedError, make_private_dir, read_json, write_json
-from cw_snapshot.coordinator.state.jobs.local import check_name
+from cw_snapshot.coordinator.records.directory import (
+    StateDamagedError,
+    make_private_dir,
+    read_json,
+    write_json,
+)
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
 _log = logging.getLogger(__name__)

@@ -50,7 +50,7 @@ ROUTES: dict[str, TopicRoute] = {
     topics.END_OLDER_COPIES: TopicRoute("node.jobs.older_copies:end"),
     topics.LISTENERS: TopicRoute("node.jobs.listeners:answer", for_users=True),
     topics.RANKS: TopicRoute("node.jobs.rank_states:answer", for_users=True, needs_caller=True),
-    topics.REMOVE: TopicRoute("state.jobs.removal:answer", for_users=True, needs_caller=True),
+    topics.REMOVE: TopicRoute("records.jobs.removal:answer", for_users=True, needs_caller=True),
     topics.SOCKETS: TopicRoute("node.jobs.socket_count:of_tree", for_users=True),
     topics.START: TopicRoute("node.jobs.start_checks:answer"),
     topics.TREES: TopicRoute("node.jobs.inventory:trees"),

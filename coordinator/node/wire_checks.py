@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs.local import check_name
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import UsageError
 
 

@@ -55,12 +55,12 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
-from cw_snapshot.coordinator.state.directory import BusyError, job_lock
-from cw_snapshot.coordinator.state.jobs.local import tree_store
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
-from cw_snapshot.coordinator.state.operations.recording import Operation, operation
-from cw_snapshot.coordinator.state.requester import act_for
+from cw_snapshot.coordinator.records.directory import BusyError, job_lock
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey

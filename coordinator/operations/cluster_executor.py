@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import (
     AgentClient,
     Cluster,
@@ -26,9 +27,8 @@ from cw_snapshot.coordinator.cluster.caches.replication import Replication
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.quorum import quorum_of
-from cw_snapshot.coordinator.cluster.leases.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
@@ -62,14 +62,14 @@ from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addre
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.epochs import Epochs
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.state.operation_records import last_durable_seconds
-from cw_snapshot.coordinator.state.operations.recording import new_operation_id
-from cw_snapshot.coordinator.state.store.interface import HoldLostError
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.epochs import Epochs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records.operation_records import last_durable_seconds
+from cw_snapshot.coordinator.records.operations.recording import new_operation_id
+from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import resets
@@ -386,7 +386,7 @@ class ClusterExecutor(Executor):
             raise outage
         where = incarnations.may_run_on(jobs, commit, known, cluster.nodes)
         if term := incarnations.lease_term(request, commit, known):
-            job_leases.check_term(cluster, term)
+            leases.check_term(cluster, term)
         if request.replaces:
             if known and known.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
@@ -415,7 +415,7 @@ class ClusterExecutor(Executor):
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead, living))
                     else:
                         still_held = partial(jobs.confirm, job) if jobs.shared else None
-                        job_leases.void_leases(job, awake.result(), still_held)
+                        leases.void_leases(job, awake.result(), still_held)
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
                 incarnation = max(incarnation, request.least_incarnation)
@@ -435,13 +435,11 @@ class ClusterExecutor(Executor):
     ) -> Iterator[None]:
         """Get a lease for a restore, and send it to the participants with the next phase."""
         assert self._transport is not None
-        self.refuse_old_agents(job.nodes, job_leases.PROTOCOL)
+        self.refuse_old_agents(job.nodes, leases.PROTOCOL)
         if witnesses := for_new_lease(job, self.cluster, self.settings, lambda: awake):
             job = self.store.cluster.update(job, witnesses=witnesses)
         with quorum_of(job.id, with_witnesses_of(job, self.cluster)) as quorum:
-            lease = job_leases.acquire(
-                quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead
-            )
+            lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
             participants = zip(participant_names(job.nodes), job.nodes, strict=True)
             self._transport.attach_inputs(
                 {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
@@ -450,7 +448,7 @@ class ClusterExecutor(Executor):
                 yield
             except CwError as error:
                 if not isinstance(error, failures.RestoreInDoubtError):
-                    job_leases.withdraw(quorum, lease)
+                    leases.withdraw(quorum, lease)
                 raise
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.operations.placement import (
     place,
 )
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.state.jobs.standbys import TargetContainer
-from cw_snapshot.coordinator.state.owners import owner_of_commit
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import Commit
 

@@ -28,9 +28,9 @@ from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.operations.recording import Operation, operation
-from cw_snapshot.coordinator.state.owners import ROOT, owner_of
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.tcp import in_transit

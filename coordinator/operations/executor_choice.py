@@ -8,7 +8,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:

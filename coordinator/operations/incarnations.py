@@ -23,9 +23,9 @@ from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, first_start_of
-from cw_snapshot.coordinator.state.jobs.local import now_text
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, first_start_of
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.storage.format.commit import Commit
 
 

@@ -31,8 +31,8 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository

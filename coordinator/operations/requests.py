@@ -14,8 +14,8 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-    from cw_snapshot.coordinator.state.jobs.standbys import TargetContainer
+    from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+    from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
     from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
 
 

@@ -20,11 +20,11 @@ from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree, StartChecks
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
-from cw_snapshot.coordinator.state.jobs import start_findings
-from cw_snapshot.coordinator.state.jobs.errors import JobOutOfSightError
-from cw_snapshot.coordinator.state.liveness import init_holds_lock, process_alive
-from cw_snapshot.coordinator.state.owners import owner_of_commit
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
+from cw_snapshot.coordinator.records.liveness import init_holds_lock, process_alive
+from cw_snapshot.coordinator.records.owners import owner_of_commit
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind

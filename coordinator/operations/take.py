@@ -31,8 +31,8 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of, summar
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
-from cw_snapshot.coordinator.state.jobs.local import check_name
-from cw_snapshot.coordinator.state.operation_records import read_recoverable
+from cw_snapshot.coordinator.records.jobs.local import check_name
+from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository

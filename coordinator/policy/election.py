@@ -21,16 +21,16 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
     PolicyStateStorage,
     SharedPolicyState,
 )
-from cw_snapshot.coordinator.state.directory import BusyError, StateDamagedError, read_json, write_json
-from cw_snapshot.coordinator.state.leader import HOLD, KEY
-from cw_snapshot.coordinator.state.operation_records import host
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError, read_json, write_json
+from cw_snapshot.coordinator.records.leader import HOLD, KEY
+from cw_snapshot.coordinator.records.operation_records import host
+from cw_snapshot.coordinator.records.store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
     Document,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
 
 SCHEMA = "cw-snapshot/policy-leader/1"

@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
-from cw_snapshot.coordinator.state import audit, leader
+from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy

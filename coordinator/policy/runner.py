@@ -41,9 +41,9 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.policy.timetable import StartedRun, Timetable
-from cw_snapshot.coordinator.state.directory import flocked, make_private_dir
-from cw_snapshot.coordinator.state.leader import NotLeaderError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.directory import flocked, make_private_dir
+from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode
 
 POLL_INTERVAL = timedelta(seconds=5)

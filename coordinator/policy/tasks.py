@@ -24,8 +24,8 @@ from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
-from cw_snapshot.coordinator.state.leader import TERM, NotLeaderError
-from cw_snapshot.coordinator.state.requester import VIA
+from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
+from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 from cw_snapshot.storage.catalog.owners import latest

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,12 +15,14 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import same_step, topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollbackQuestion
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.recovery.container_loss import (
     ContainerLoss,
     ContainerTree,
@@ -30,8 +32,6 @@ from cw_snapshot.coordinator.recovery.container_loss import (
 from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError, doubts_of_kubernetes
 from cw_snapshot.coordinator.recovery.same_step import RESCUE_LIMIT, SameStepRecovery, SameStepReport
 from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8

@@ -12,24 +12,24 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.cluster.lost_trees import JobLoss, assess_loss, is_outdated, reconstruct_job
 from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 
 BY_LEASE = "lease"
@@ -56,7 +56,7 @@ class NodeLossReport:
     off), `assumed` (the user passed --assume-dead), or `lease`. The last holds only after the witnesses have
     been told to stop renewing the job's lease, and it has expired.
     """
-    lease: job_leases.LeaseStatus | None
+    lease: leases.LeaseStatus | None
     at: float = field(default_factory=time.time)
 
 
@@ -111,7 +111,7 @@ class FailureDetector:
                 break
         leased = with_witnesses_of(job, self.cluster)
         has_quorum = len(leased.witnesses.keys() & found.awake) >= majority(leased.witnesses)
-        lease = job_leases.lease_status(self.job, leased) if has_quorum else None
+        lease = leases.lease_status(self.job, leased) if has_quorum else None
         others = migrating = undecided_migration_nodes(self.jobs, self.job)
         if job is None or (is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))):
             # Without its record, the job may be anywhere.
@@ -154,7 +154,7 @@ class FailureDetector:
                 warn_once(error.message)
         return off
 
-    def _reconstruct(self, found: NodeSurvey, lease: job_leases.LeaseStatus | None) -> ClusterJob:
+    def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]
         with recovery_sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
             for candidate in offered.snapshots:
@@ -178,8 +178,8 @@ def doubts_of_kubernetes(
     if not (silent and awake and owner.startswith("kubernetes:")):
         return {}
     # Only pods need its client.
+    from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
     from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
-    from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
 
     if not isinstance(store := open_store(settings), KubernetesStore):
         return {}
@@ -195,7 +195,7 @@ def _why_no_lease_proof(found: NodeLossReport) -> str:
     return f"its lease of {lease.term.total_seconds():g} s has not run out"
 
 
-def _may_fence(loss: JobLoss, proofs: Collection[str], lease: job_leases.LeaseStatus, paused: float) -> bool:
+def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
     """Return whether the job's lease may be ended to prove its unreachable nodes dead.
 
     Ending the lease (fencing) kills every tree of the job, the healthy ones too. So it is allowed only if all

@@ -12,12 +12,11 @@ from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from functools import partial
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
 from cw_snapshot.coordinator.cluster.fencing import fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.cluster.lost_trees import (
     TreeRecord,
     is_later,
@@ -30,6 +29,7 @@ from cw_snapshot.coordinator.cluster.lost_trees import (
 )
 from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.host.signals import (
@@ -49,6 +49,17 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.operation_records import last_snapshot
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
@@ -60,17 +71,6 @@ from cw_snapshot.coordinator.recovery.same_step import (
 )
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.state.operation_records import last_snapshot
-from cw_snapshot.coordinator.state.operations.abort import (
-    abort_remote_takes_and_migrations,
-    abort_takes_and_migrations,
-)
-from cw_snapshot.coordinator.state.operations.recording import Operation, operation
-from cw_snapshot.coordinator.state.owners import owner_of
-from cw_snapshot.coordinator.state.store.interface import HoldLostError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -471,7 +471,7 @@ class Recovery:
         job, safe_at = found.loss.job, 0.0
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         fence = partial(
-            job_leases.fence, job.id, job.incarnation, with_witnesses_of(job, self._cluster), job.started
+            leases.fence, job.id, job.incarnation, with_witnesses_of(job, self._cluster), job.started
         )
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
             left = fence().left
@@ -574,10 +574,10 @@ class Recovery:
 
     def _note_lost_lease(self, before: ClusterJob) -> None:
         """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
-        if before.lease or any(one.get("code") == job_leases.NO_LEASE for one in before.start_findings):
+        if before.lease or any(one.get("code") == leases.NO_LEASE for one in before.start_findings):
             what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
             fix = "bring the witnesses back; a policy with `lease` then gives it a new one"
-            lost = Finding(job_leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
+            lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
             with suppress(OSError, CwError):  # the report says it too
                 if (now := self._jobs.find(self._job)) and not now.lease:
                     self._jobs.update(now, start_findings=[*now.start_findings, lost.to_json()])

@@ -12,10 +12,10 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.same_step import SameStepReport
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.storage.format.commit import Commit
 
 

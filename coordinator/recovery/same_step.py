@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
 )
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.storage.format.commit import Commit

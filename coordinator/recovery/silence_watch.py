@@ -20,15 +20,15 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesQuestion, OlderCopy
-from cw_snapshot.coordinator.state.directory import (
+from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
     read_typed,
     write_json,
 )
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, now_text, tree_store
-from cw_snapshot.coordinator.state.liveness import process_alive
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text, tree_store
+from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import Scheduler
-from cw_snapshot.coordinator.schedulers.slurm.scheduler import SlurmScheduler
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.slurm import SlurmScheduler
 
 
 def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:

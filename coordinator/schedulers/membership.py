@@ -16,17 +16,17 @@ from urllib.parse import quote
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile, ClusterFileError, EtcdConfig
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
-from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
-from cw_snapshot.coordinator.schedulers.scheduler import NodeState
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.jobs.local import now_text
-from cw_snapshot.coordinator.state.operation_records import host
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.operation_records import host
+from cw_snapshot.coordinator.records.store.interface import (
     DOCUMENT_SUFFIXES,
     ClusterStore,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState
 from cw_snapshot.errors import CwError
 
 MEMBERS_KEY = "members.json"

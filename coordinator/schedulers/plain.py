@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode
 
 

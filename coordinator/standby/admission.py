@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError, id_prefixes, is_named_for
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.user_view import blocks_id
+from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.job_ids import may_claim
-from cw_snapshot.coordinator.state.jobs import start_findings
-from cw_snapshot.coordinator.state.jobs.ids import NameNotYoursError, id_prefixes, is_named_for
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
-from cw_snapshot.coordinator.state.jobs.user_view import blocks_id
-from cw_snapshot.coordinator.state.owners import owner_of, owner_of_commit
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.findings import Finding

@@ -7,9 +7,9 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs import standbys
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
-from cw_snapshot.coordinator.state.jobs import standbys
 from cw_snapshot.errors import CwError
 
 

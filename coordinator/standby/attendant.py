@@ -16,9 +16,9 @@ from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.node.quotas.connections import claim_slot
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.service import NODE
-from cw_snapshot.coordinator.state import audit, requester
 from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
+from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult, concerns_all_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.state.owners import owner_of_commit
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef

@@ -15,10 +15,9 @@ from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_a
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
-from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.ids import shorten_id
-from cw_snapshot.coordinator.state.jobs.local import (
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import (
     ARRIVING,
     JobNotFoundError,
     JobStore,
@@ -27,12 +26,13 @@ from cw_snapshot.coordinator.state.jobs.local import (
     tree_store,
     tree_stores,
 )
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.rollback_marks import has_stayed
-from cw_snapshot.coordinator.state.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
-from cw_snapshot.coordinator.state.jobs.start_findings import to_record, warnings
-from cw_snapshot.coordinator.state.liveness import lock_is_held
-from cw_snapshot.coordinator.state.store.opening import kubernetes_api
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.rollback_marks import has_stayed
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
+from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs

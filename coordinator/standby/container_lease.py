@@ -13,17 +13,17 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
-from cw_snapshot.coordinator.cluster.leases.quorum import Quorum, quorum_of
-from cw_snapshot.coordinator.cluster.leases.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.cluster.lease_quorum import Quorum, quorum_of
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.termination import stop
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.runtimes.lookup import namespace_init
@@ -54,7 +54,7 @@ def check(caller: StandbyClient, term: timedelta) -> None:
         raise UsageError(what="--lease needs an agent with --node, --listen and the setting `cluster`")
     if namespace_init(caller.peer.pid) is None:
         raise UsageError(what="--lease needs a container with a pid namespace of its own")
-    job_leases.check_term(_cluster(caller), term)
+    leases.check_term(_cluster(caller), term)
 
 
 def read(caller: StandbyClient) -> LeaseStatus | None:
@@ -63,7 +63,7 @@ def read(caller: StandbyClient) -> LeaseStatus | None:
     Call it before the nodes are asked. A lease that is read later may be that of a copy that they did not
     have yet.
     """
-    return job_leases.lease_status(caller.job, _with_jobs_witnesses(caller)) if caller.request.lease else None
+    return leases.lease_status(caller.job, _with_jobs_witnesses(caller)) if caller.request.lease else None
 
 
 def wait_for_end(caller: StandbyClient, lease: LeaseStatus, silent: Collection[str]) -> None:
@@ -73,7 +73,7 @@ def wait_for_end(caller: StandbyClient, lease: LeaseStatus, silent: Collection[s
     """
     cluster = _with_jobs_witnesses(caller)
     proven = [node for node in silent if lease.has_run_out_on(node, cluster)]
-    left_on = job_leases.fence(caller.job, lease.incarnation, cluster, lease.started).left_on
+    left_on = leases.fence(caller.job, lease.incarnation, cluster, lease.started).left_on
     time.sleep(max((left_on.get(node, 0.0) for node in proven), default=0.0))
 
 
@@ -87,19 +87,19 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
     cluster = _cluster(caller)
     awake = cluster.only(node for node in cluster.nodes if node not in silent)
     if not (term := caller.request.lease):
-        job_leases.void_leases(job.id, awake)
+        leases.void_leases(job.id, awake)
         yield
         return
     if not caller.alone:  # only a job's record can name other witnesses than the cluster file
         job = replace(job, witnesses=for_new_lease(job, cluster, caller.settings, lambda: awake.nodes))
     with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
-        lease = job_leases.acquire(quorum, job, term, dead=silent)
+        lease = leases.acquire(quorum, job, term, dead=silent)
         try:
             yield
         except CwError:
             # Other containers may have started. Then the earlier lease must not become the newest again.
             if caller.alone:
-                job_leases.withdraw(quorum, lease)
+                leases.withdraw(quorum, lease)
             raise
         if _start_guards(caller, quorum, lease, job) and not caller.alone:
             with suppress(CwError, OSError):  # the job runs
@@ -114,16 +114,16 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
     deadline = time.monotonic() + _GUARD_PATIENCE.total_seconds()
     while (own := caller.own_tree()) and own.runs:
         try:
-            job_leases.start_guards(quorum, lease, job, new=False, for_standby=True)
+            leases.start_guards(quorum, lease, job, new=False, for_standby=True)
             return True
-        except job_leases.LeaseHeldError:  # another container has begun at the same time, and has won
+        except leases.LeaseHeldError:  # another container has begun at the same time, and has won
             stop(caller.store, caller.job, timedelta())
             raise
         except CwError as error:
             if time.monotonic() > deadline:
                 what = "it runs without its lease, so a silent node needs another proof of death"
                 fix = "mend the cause; the job's next start or restore gets a lease"
-                finding = Finding(job_leases.NO_LEASE, Severity.WARNING, what, error.message, fix)
+                finding = Finding(leases.NO_LEASE, Severity.WARNING, what, error.message, fix)
                 running_findings.add(own.record, finding)
                 return False
         time.sleep(deadlines.RETRY.total_seconds())

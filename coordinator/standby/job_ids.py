@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from cw_snapshot.coordinator.state.jobs.ids import is_named_for, owner_by_prefix
+from cw_snapshot.coordinator.records.jobs.ids import is_named_for, owner_by_prefix
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container

@@ -33,6 +33,13 @@ from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.coordinator.recovery.resume.attempts import (
     RETRY_LATER,
     NotResumedError,
@@ -48,13 +55,6 @@ from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs import start_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import new_record, now_text
-from cw_snapshot.coordinator.state.jobs.standbys import Standby, container_log
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
@@ -66,7 +66,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+    from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 
 _MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
 _LEASE_WAITS = {"no-majority", "no-lease", "lease-held"}

@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.directory import write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed
+from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
-from cw_snapshot.coordinator.state.directory import write_json
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
-from cw_snapshot.coordinator.state.jobs.rollback_marks import mark_stayed
-from cw_snapshot.coordinator.state.jobs.standbys import SAVED, replaced_by
 from cw_snapshot.errors import CwError, ExitCode
 
 

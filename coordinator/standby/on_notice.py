@@ -13,10 +13,10 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_for
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.operations.abort import request_abort_of_migrations
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs

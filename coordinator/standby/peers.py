@@ -16,17 +16,17 @@ from cw_snapshot.coordinator.cluster.jobs import (
     nodes_that_may_run,
     vacant_nodes,
 )
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 

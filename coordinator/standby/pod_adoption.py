@@ -12,10 +12,10 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, tree_store
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_store
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.errors import CwError
 
 _AGAIN = timedelta(seconds=5)

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8

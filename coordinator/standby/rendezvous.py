@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
 
 _SHOWN = 8

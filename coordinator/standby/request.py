@@ -11,7 +11,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.state.jobs.local import check_name, parse_labels
+from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.wall_clock import parse_names

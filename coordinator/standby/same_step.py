@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, ReplayRefusedError, SameStepRecovery
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.rollback_marks import save_replay_outcome
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError
 

@@ -16,10 +16,10 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 from cw_snapshot.coordinator.node.quotas.slots import SlotLimit
 from cw_snapshot.coordinator.node.same_step.injection import publish_hook
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.recovery.silence_watch import start_watch
 from cw_snapshot.coordinator.standby.pod_adoption import adopt_running_pods
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.standbys import builds_registry
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds, build_name

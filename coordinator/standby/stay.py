@@ -13,11 +13,19 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.rollback_marks import rollback_order
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
 from cw_snapshot.coordinator.recovery.container_loss import ContainerLoss
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
 from cw_snapshot.coordinator.recovery.same_step import has_hook
@@ -26,14 +34,6 @@ from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.same_step import StandbyReplay
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
-from cw_snapshot.coordinator.state.jobs.rollback_marks import rollback_order
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
-from cw_snapshot.coordinator.state.operations.abort import (
-    abort_remote_takes_and_migrations,
-    abort_takes_and_migrations,
-)
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import NodeManifest
 from cw_snapshot.storage.write.broker import LocalBroker

@@ -12,8 +12,8 @@ _WAITS = """
 import os, signal, sys, time
 from pathlib import Path
 from cw_snapshot.coordinator.host import signals
-from cw_snapshot.coordinator.state.operations import publisher
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations import publisher
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, interruptible
 from cw_snapshot.coordinator.host.signals import recovery_signals

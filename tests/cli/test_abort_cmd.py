@@ -10,7 +10,7 @@ from threading import Timer
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from tests.cli.conftest import Run
 from tests.cli.operations import running
 

@@ -12,7 +12,7 @@ import pytest
 
 from cw_snapshot.cli.main import COMMANDS, main
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, NoJobInterfaceError
-from cw_snapshot.coordinator.state.jobs.errors import JobRunsError
+from cw_snapshot.coordinator.records.jobs.errors import JobRunsError
 
 PROJECT = Path(__file__).parents[2]
 _QUOTED = re.compile(rf"`(?:sudo )?(?:cw-snapshot\s+|(?=(?:{'|'.join(COMMANDS)})\s))([a-z][^`]*)`")

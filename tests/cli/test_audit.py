@@ -16,8 +16,8 @@ import pytest
 
 from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.storage.catalog.repository import Repository

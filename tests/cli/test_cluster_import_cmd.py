@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.cluster import (
+from cw_snapshot.coordinator.records.jobs.cluster import (
     ClusterJob,
     ClusterJobStore,
     OpenMigration,

@@ -13,11 +13,11 @@ from cw_snapshot.coordinator.config.cluster_file import SCHEMA, STORE_SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics import cluster_checks, restored_flows
 from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership, after_placement, spare_key
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from tests.cli.conftest import Run
 from tests.etcd import EmptyEtcd
 

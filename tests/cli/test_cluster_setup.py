@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.protocol.tls import TlsFiles, TlsIdentity
-from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 from cw_snapshot.lab.etcd import LabEtcd
 from tests.cli.conftest import Run
 

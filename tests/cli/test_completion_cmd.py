@@ -20,7 +20,7 @@ from cw_snapshot.cli.manual.completion import complete
 from cw_snapshot.cli.manual.known_names import NameKind, known_names
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 
 pytestmark = pytest.mark.usefixtures("ended_job", "snapshot")
 

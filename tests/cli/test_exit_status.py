@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.cli.base.command import CliCommand
 from cw_snapshot.cli.main import main
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from tests.cli.conftest import Run
 
 ON_REPOSITORIES = (

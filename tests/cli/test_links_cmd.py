@@ -21,8 +21,8 @@ from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse, rates
 from cw_snapshot.coordinator.node.topics import is_for_users
 from cw_snapshot.coordinator.protocol.messages.probes import PROBE_READ
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.files.records import FileRecord
 from tests.cli.conftest import Run
 from tests.engine import eventually

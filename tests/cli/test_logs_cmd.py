@@ -8,7 +8,7 @@ import pytest
 
 from cw_snapshot.coordinator.node.jobs import logs
 from cw_snapshot.coordinator.node.jobs.logs import BLOCK, LogBlock, LogGoneError, read_log
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 

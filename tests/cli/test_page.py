@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOver
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
-from cw_snapshot.coordinator.state.store.interface import StoreHealth
+from cw_snapshot.coordinator.records.store.interface import StoreHealth
 from tests.browser import chromium
 from tests.fabric_verdicts import verdict
 

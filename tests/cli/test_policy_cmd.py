@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, StateStore
 from cw_snapshot.coordinator.policy.runner import runner_lock
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.kernel import procfs
 from tests.cli.conftest import Run
 

@@ -10,8 +10,8 @@ import pytest
 from cw_snapshot.cli.base.command import CommandContext
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from cw_snapshot.coordinator.admin.status import report_bundle
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.operations.recording import operation
 from tests.cli.conftest import Run
 
 

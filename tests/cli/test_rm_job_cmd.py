@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs import removal
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
-from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs import removal
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
 from tests.cli.conftest import Run
 
 

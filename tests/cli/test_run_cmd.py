@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import parse_labels
+from cw_snapshot.coordinator.records.jobs.local import parse_labels
 from cw_snapshot.errors import CwError
 from tests.cli.conftest import Run
 

@@ -11,13 +11,13 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.state.operation_records import OperationNotFoundError, summary
-from cw_snapshot.coordinator.state.operations import lookup, publisher, shared
-from cw_snapshot.coordinator.state.operations.abort import abort_remote_takes_and_migrations, wait
-from cw_snapshot.coordinator.state.operations.recording import operation
-from cw_snapshot.coordinator.state.operations.shared import SharedOperations, shorten
-from cw_snapshot.coordinator.state.store.directory import DirectoryStore
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, summary
+from cw_snapshot.coordinator.records.operations import lookup, publisher, shared
+from cw_snapshot.coordinator.records.operations.abort import abort_remote_takes_and_migrations, wait
+from cw_snapshot.coordinator.records.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations, shorten
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from tests.cli.operations import running
 from tests.engine import eventually
 

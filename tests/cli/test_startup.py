@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.cli.conftest import Run
 from tests.cli.test_help import NAMES
 

@@ -12,7 +12,7 @@ import pytest
 from cw_snapshot.cli.status_cmd import done_text, shown, took_text
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.phases.take_errors import TakeAbortedError
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from tests.cli.conftest import Run
 from tests.cli.operations import running
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.storage.catalog.pins import list_pins
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.cli.conftest import Run

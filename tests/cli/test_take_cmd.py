@@ -11,8 +11,8 @@ import pytest
 from cw_snapshot.cli.base.take_output import print_tree_plan, print_tree_report
 from cw_snapshot.cli.take_cmd import pause_warning
 from cw_snapshot.coordinator.node.phases.take_report import CollapseReport, TreeTakeReport
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.snapshot.preflight.prediction.collapse import CollapseResult
 from cw_snapshot.snapshot.preflight.prediction.predict import (
     Calibration,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from tests.cli.conftest import Run
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from tests.containers.image import JOBS
 from tests.containers.pods import NOTICE, Pods
 from tests.containers.runtimes import Box

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from tests.containers.moves import MovingPods
 from tests.engine import eventually
 from tests.lab.cluster import EXCHANGE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from tests.containers.lost_nodes import Ranks
 from tests.containers.standbys import COUNT, counts
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401

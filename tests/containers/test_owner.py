@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.records.directory import job_lock
 from tests.containers.runtimes import Runtime
 from tests.containers.standbys import COUNT, Agent, counts
 from tests.engine import Engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.leases.job_leases import lease_status
+from cw_snapshot.coordinator.cluster.leases import lease_status
 from tests.containers.lost_nodes import Ranks
 from tests.containers.standbys import COUNT, counts
 from tests.engine import eventually

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.lab import namespaces
 from tests.containers.image import JOBS
 from tests.containers.moves import MovingPods

@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.rollback_marks import replay_outcome
-from cw_snapshot.coordinator.state.jobs.standbys import pid_of
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
+from cw_snapshot.coordinator.records.jobs.standbys import pid_of
 from tests.containers.image import with_torch
 from tests.containers.lost_nodes import Ranks
 from tests.containers.runtimes import Box

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobView, tree_store
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.snapshot.kernel import procfs
 from tests.containers.image import JOBS, with_torch
 from tests.containers.pods import Pods

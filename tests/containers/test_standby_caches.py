@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from cw_snapshot.coordinator.state.operation_records import operations_by_age, read_recoverable
+from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_recoverable
 from tests.containers.lost_nodes import Ranks
 from tests.containers.pods import NOTICE
 from tests.containers.standbys import COUNT, counts, numbers

@@ -43,7 +43,7 @@ from cw_snapshot.coordinator.protocol.transport import InboxMessage, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
-from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend

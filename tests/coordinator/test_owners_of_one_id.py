@@ -16,19 +16,19 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.admin.status import remote_status
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.keeping import apply_retention
-from cw_snapshot.coordinator.recovery.resume.attempts import OtherOwnersSnapshotsError, newest_good
-from cw_snapshot.coordinator.standby import admission
-from cw_snapshot.coordinator.standby.job_ids import may_claim
-from cw_snapshot.coordinator.state import operation_records
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.ids import shorten_id
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobView, check_name
-from cw_snapshot.coordinator.state.jobs.user_view import JobIdTakenError, UserJobRecords, blocks_id
-from cw_snapshot.coordinator.state.operations.expiry import (
+from cw_snapshot.coordinator.records import operation_records
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, check_name
+from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, UserJobRecords, blocks_id
+from cw_snapshot.coordinator.records.operations.expiry import (
     OperationSummary,
     delete_old_records,
     newest_of_jobs,
 )
+from cw_snapshot.coordinator.recovery.resume.attempts import OtherOwnersSnapshotsError, newest_good
+from cw_snapshot.coordinator.standby import admission
+from cw_snapshot.coordinator.standby.job_ids import may_claim
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 from cw_snapshot.storage.backends.directory import DirectoryBackend

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, write_json
+from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, write_json
 
 
 def test_a_document_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ def test_a_document_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.M
 
 def test_who_holds_a_lock_is_named(tmp_path: Path) -> None:
     code = (
-        "import pathlib, sys; from cw_snapshot.coordinator.state.directory import job_lock as exclusive\n"
+        "import pathlib, sys; from cw_snapshot.coordinator.records.directory import job_lock as exclusive\n"
         "with exclusive(pathlib.Path(sys.argv[1]), 'llama'): print(flush=True); sys.stdin.read()"
     )
     lock = tmp_path / "llama.lock"

@@ -13,10 +13,10 @@ import pytest
 
 from cw_snapshot.coordinator.operations.migration.pods import settle_abandoned
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, pod_path, taints_of
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.kubernetes.api_server import ApiServer
 from tests.kubernetes.cluster import until
 from tests.kubernetes.deployment import DEPLOY

@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.state.store.kubernetes.objects import object_name
+from cw_snapshot.coordinator.records.store.kubernetes.objects import object_name
 from cw_snapshot.snapshot.kernel import procfs
 from tests.kubernetes import images
 from tests.kubernetes.cluster import Kubernetes, until

@@ -12,14 +12,14 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
-from cw_snapshot.coordinator.state.directory import BusyError, StateDamagedError
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError
+from cw_snapshot.coordinator.records.store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.state.store.kubernetes import holds, objects
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.kubernetes import holds, objects
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from tests.coordinator.cluster_store.contract import SharedStoreContract
 from tests.engine import eventually
 from tests.kubernetes.api_server import ApiServer

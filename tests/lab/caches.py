@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from cw_snapshot.coordinator.state.operation_records import operations_by_age, read_recoverable
+from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_recoverable
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, eventually
@@ -28,7 +28,7 @@ _RESTORE = """
 import json, os, sys
 from cw_snapshot.coordinator.operations import cluster_executor, executor, requests, restore
 from cw_snapshot.coordinator.cluster.caches import recoverable
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 settings, nodes = load_settings(os.environ, {}), sys.argv[1:]

@@ -173,7 +173,7 @@ _told: list[str] = []
 
 
 def _hang_store(pids: str) -> None:
-    from cw_snapshot.coordinator.state.store.etcd.client import EtcdClient
+    from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
 
     run = EtcdClient.run
 

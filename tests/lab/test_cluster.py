@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.lab import labs, namespaces
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster

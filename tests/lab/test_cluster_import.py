@@ -8,7 +8,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

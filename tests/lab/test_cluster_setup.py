@@ -40,11 +40,10 @@ POLICY = "version: 1\npolicies: [{name: a, selector: {job_id: job}, triggers: [o
 RENEWED = """
 import sys, time
 from pathlib import Path
-from cw_snapshot.coordinator.cluster import agents
-from cw_snapshot.coordinator.cluster.leases import job_leases
+from cw_snapshot.coordinator.cluster import agents, leases
 cluster, begun = agents.Cluster.load(Path(sys.argv[1])), time.monotonic()
 while True:
-    since, status = time.monotonic() - begun, job_leases.lease_status("job", cluster)
+    since, status = time.monotonic() - begun, leases.lease_status("job", cluster)
     if status and len(status.silent_for) == 2 and max(status.silent_for.values()) < since:
         break
     time.sleep(0.5)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from tests.engine import COUNTER, Engine, consecutive, eventually
 from tests.lab.conftest import MakeLab
 from tests.users import trail

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.etcd import EtcdMissingError
 from tests.engine import Engine, alive, eventually
@@ -20,7 +20,7 @@ from tests.lab.conftest import MakeLab
 pytestmark = pytest.mark.lab
 _WRITE = """
 import os
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.config.settings import load_settings
 open_store(load_settings(os.environ, {})).put("from.json", {"node": "n1"}, None)
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.lab import namespaces, network
 from tests.build import JOBS
 from tests.coordinator.policy.test_health_issues import build_nvml

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from tests import job_checks
 from tests.engine import COMMAND, Engine, eventually
 from tests.job_checks import OFTEN, TOGGLING, TRACED, toggle

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
-from cw_snapshot.coordinator.cluster.leases import job_leases
-from cw_snapshot.coordinator.cluster.leases.quorum import NoMajorityError, quorum_of
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, quorum_of
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobView, now_text, tree_store
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, now_text, tree_store
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.snapshot.kernel import procfs
@@ -47,9 +47,9 @@ class Leased(Cluster):
         return found
 
     @property
-    def standing(self) -> job_leases.LeaseStatus:
-        found: job_leases.LeaseStatus = eventually(
-            "they know it", lambda: job_leases.lease_status("train", self.agents)
+    def standing(self) -> leases.LeaseStatus:
+        found: leases.LeaseStatus = eventually(
+            "they know it", lambda: leases.lease_status("train", self.agents)
         )
         return found
 
@@ -57,7 +57,7 @@ class Leased(Cluster):
         self.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *options, "--", "sleep", "1000")
 
     def arm(self, term: timedelta) -> None:
-        job_leases.add_lease(self.engine.store.cluster, self.record, self.agents, term)
+        leases.add_lease(self.engine.store.cluster, self.record, self.agents, term)
 
     def state(self, node: str) -> Path:
         return self.lab.folder / "nodes" / node
@@ -98,7 +98,7 @@ def test_only_the_node_that_is_cut_off_kills_its_tree(job: Leased) -> None:
     eventually("the witnesses agree", lambda: job.standing.left[1] == 0)
     assert job.tree("n1", 0).runs and job.standing.left[0]
     other_list = replace(job.agents, witnesses={"n3": job.agents.nodes["n3"]})
-    fenced = job_leases.fence("train", 0, other_list)
+    fenced = leases.fence("train", 0, other_list)
     assert (fenced.left[1], fenced.silent_witnesses) == (0, ["n2"])
     os.kill(job.guard("n1", 0), signal.SIGKILL)
     job.wait_lost("n1", 0, "tree 0 of job train was killed on n1")
@@ -125,8 +125,8 @@ def test_a_lease_follows_a_move_and_ends_with_its_job(job: Leased) -> None:
     files = [path for top in (job.engine.folder, job.lab.folder) for path in top.rglob("*") if path.is_file()]
     holding = [path for path in files if path.name != "lease.json" and path.parent.name != "leases"]
     assert not [path for path in holding if key.encode() in _bytes(path)]
-    with quorum_of("train", job.agents) as panel, pytest.raises(job_leases.LeaseHeldError):
-        job_leases.acquire(panel, job.record, LONG, restore="rival", dead=["n1", "n3"])
+    with quorum_of("train", job.agents) as panel, pytest.raises(leases.LeaseHeldError):
+        leases.acquire(panel, job.record, LONG, restore="rival", dead=["n1", "n3"])
     for options in (("--lease", "9m"), ()):
         job.engine.ok("stop", "train")
         job.assert_empty("n1", "n2", "n3")
@@ -134,7 +134,7 @@ def test_a_lease_follows_a_move_and_ends_with_its_job(job: Leased) -> None:
         job.run(*options)
         if options:
             assert (job.standing.incarnation, job.standing.term) == (0, timedelta(minutes=9))
-    assert job_leases.lease_status("train", job.agents) is None
+    assert leases.lease_status("train", job.agents) is None
 
 
 def test_a_command_that_wakes_up_leaves_the_lease_of_the_next_run_alone(job: Leased) -> None:
@@ -147,13 +147,13 @@ def test_a_command_that_wakes_up_leaves_the_lease_of_the_next_run_alone(job: Lea
         eventually("its start time will differ", lambda: now_text() > first.started)
         job.run("--lease", "9m")
 
-    job_leases.void_leases("train", job.agents, confirm=run_again)
-    with pytest.raises(job_leases.NoLeaseError):
-        job_leases.fence("train", 0, job.agents, first.started)
+    leases.void_leases("train", job.agents, confirm=run_again)
+    with pytest.raises(leases.NoLeaseError):
+        leases.fence("train", 0, job.agents, first.started)
     assert job.standing.started == job.record.started
-    assert job_leases.fence("train", 0, job.agents, job.record.started).term == timedelta(minutes=9)
-    job_leases.void_leases("train", job.agents, confirm=lambda: None)
-    assert job_leases.lease_status("train", job.agents) is None
+    assert leases.fence("train", 0, job.agents, job.record.started).term == timedelta(minutes=9)
+    leases.void_leases("train", job.agents, confirm=lambda: None)
+    assert leases.lease_status("train", job.agents) is None
 
 
 def _bytes(path: Path) -> bytes:
@@ -174,12 +174,12 @@ def test_guards_need_no_agent_and_hold_when_stopped_or_fenced(job: Leased) -> No
     job.wait_lost("n2", 1, "its lease ran out")
     time.sleep(3)
     assert job.tree("n1", 0).runs
-    time.sleep(job_leases.fence("train", 0, job.agents).left[0])
+    time.sleep(leases.fence("train", 0, job.agents).left[0])
     assert job.tree("n1", 0).state is JobState.LOST
     job.kill_agent("n2")
-    assert job_leases.lease_status("train", job.agents) is None
+    assert leases.lease_status("train", job.agents) is None
     with pytest.raises(NoMajorityError):
-        job_leases.fence("train", 0, job.agents)
+        leases.fence("train", 0, job.agents)
 
 
 @pytest.mark.slow
@@ -197,7 +197,7 @@ def test_a_restore_without_grants_leaves_nothing_and_can_be_repeated(job: Leased
     assert job.restore("latest:train", "n1,n3")["incarnation"] == job.standing.incarnation == 1
     job.engine.ok("stop", "train")
     job.restore("latest:train", "n1,n3", "--no-lease")
-    assert job_leases.lease_status("train", job.agents) is None and "cw-lease" not in job.jobs().values()
+    assert leases.lease_status("train", job.agents) is None and "cw-lease" not in job.jobs().values()
 
 
 @pytest.mark.slow
@@ -213,7 +213,7 @@ def test_a_fence_ends_trees_in_their_pause(job: Leased, phase: str, words: str, 
             eventually("the command hangs", lambda: procfs.read_stat(command.pid).state == "T")
             roots = [job.tree(node, 1).record.root_pid for node in nodes]
             assert all(procfs.read_stat(root).state in "Tt" for root in roots)
-            time.sleep(job_leases.fence("train", 0, job.agents).left[1])
+            time.sleep(leases.fence("train", 0, job.agents).left[1])
             assert not any(map(alive, roots))
         finally:
             command.kill()

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import make_private_dir, write_json
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore, OpenMigration
-from cw_snapshot.coordinator.state.jobs.local import tree_store
-from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE
+from cw_snapshot.coordinator.records.directory import make_private_dir, write_json
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE
 from cw_snapshot.lab import network
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from tests.engine import eventually

@@ -9,9 +9,9 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.lab import agents, labs, namespaces
 from tests.engine import eventually
 from tests.lab.conftest import MakeLab

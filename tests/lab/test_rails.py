@@ -13,7 +13,7 @@ from benchmarks import net_chaos
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.gpu.nccl import disabled_nics

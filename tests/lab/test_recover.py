@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from cw_snapshot.coordinator.state.operation_records import read_record
+from cw_snapshot.coordinator.records.operation_records import read_record
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, eventually, losses, steps, warnings_in
 from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from cw_snapshot.coordinator.state.leader import TERM
+from cw_snapshot.coordinator.records.leader import TERM
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab

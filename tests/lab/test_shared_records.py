@@ -17,7 +17,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION, RESTORE, Phase
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, Done, eventually
 from tests.lab import test_healing

@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.coordinator.cluster import agents
 from cw_snapshot.coordinator.diagnostics.links.stragglers import StragglerMonitor
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.native import profiler_plugin

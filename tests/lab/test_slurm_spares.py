@@ -14,11 +14,11 @@ from datetime import timedelta
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError
-from cw_snapshot.coordinator.schedulers.slurm.client import SlurmRefusedError
-from cw_snapshot.coordinator.schedulers.slurm.scheduler import AllocationNotOwnedError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from tests.engine import COMMAND, eventually
 from tests.lab.cluster import Cluster
 from tests.root.test_kill_table import stopped
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 HALTS = """
 import signal, sys
 from cw_snapshot.cli import main
-from cw_snapshot.coordinator.schedulers.slurm.scheduler import SlurmScheduler
+from cw_snapshot.coordinator.schedulers.slurm import SlurmScheduler
 claim = SlurmScheduler.claim
 SlurmScheduler.claim = lambda *words: (claim(*words), signal.raise_signal(signal.SIGSTOP))
 sys.exit(main.run())

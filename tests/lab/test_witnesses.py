@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobState, tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobState, tree_store
 from cw_snapshot.lab import namespaces
 from tests.engine import Engine, eventually
 from tests.lab.cluster import Cluster

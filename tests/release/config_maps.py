@@ -6,7 +6,7 @@ import json
 import sys
 from typing import Any
 
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 
 NAMESPACE = "cw-snapshot-store"
 

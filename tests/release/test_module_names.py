@@ -48,3 +48,10 @@ def test_the_reports_are_found_under_their_old_name():
     old = pickle.PROTO + b"\2ccw_snapshot.coordinator.lead.reports\nTakeReport\n."
     program = f"import pickle, cw_snapshot; assert pickle.loads({old!r}) is cw_snapshot.TakeReport"
     subprocess.run([sys.executable, "-I", "-c", program], check=True)
+
+
+def test_no_released_module_is_a_folder_today():
+    """A running agent has the module loaded, and could then import nothing that needs the folder."""
+    listing = ["git", "-C", PROJECT, "ls-tree", "-r", "--name-only", "56b7c01c", *FOLDERS]
+    released = subprocess.check_output(listing, text=True).splitlines()
+    assert [path for path in released if (PROJECT / path.removesuffix(".py") / "__init__.py").exists()] == []

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from tests.engine import Engine
 from tests.etcd import EmptyEtcd
 from tests.release import Release, releases_with, scenario, store

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -130,6 +131,31 @@ def test_an_upgrade_beneath_running_agents(installation: Installation, installed
         installed("stop", "job")
         installed("restore", old, *NODES)
         assert_counts_on(installed.engine, 2)
+
+
+_ASKED_AFTER_AN_UPGRADE = """
+import cw_snapshot.coordinator.node.server
+from cw_snapshot.coordinator.node import topics as handlers
+from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+print(flush=True)
+input()
+for module in (checkup, containers, probes, same_step, topics):
+    for topic in vars(module).values():
+        if isinstance(topic, topics.Topic):
+            handlers._handler(topic)
+"""
+
+
+@pytest.mark.slow
+def test_a_running_agent_loads_every_handler_after_an_upgrade(lasting: Path, newest: Path) -> None:
+    """It imports a topic's handler at the first question, and so from today's files."""
+    installation = Installation(lasting, newest)
+    command = [installation.python, "-I", "-c", _ASKED_AFTER_AN_UPGRADE]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
+        agent.stdout.readline()
+        installation.upgrade()
+        agent.communicate(b"\n")
+    assert agent.returncode == 0
 
 
 @pytest.mark.lab

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually
 from tests.root.test_kill_table import assert_unharmed, die, tables

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree

@@ -12,7 +12,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.termination import stop
+from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import COUNTER, Engine
 

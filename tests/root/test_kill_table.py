@@ -22,7 +22,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, eventually, losses
 from tests.prefork import forked

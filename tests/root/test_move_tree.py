@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import read_json, write_json
+from cw_snapshot.coordinator.records.directory import read_json, write_json
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree

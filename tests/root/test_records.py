@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, COUNTER, Engine, eventually

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.termination import killed_on_purpose
+from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import COUNTER, eventually
 from tests.lab.faults import stop_wholly

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.descriptors import table
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy

@@ -20,9 +20,9 @@ from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.recovery.same_step import SameStepReport
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_store
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.backends.urls import open_backend

@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.state.jobs.local import JobStore, JobView
+from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 

@@ -20,10 +20,10 @@ from typing import IO, Any
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.host.signals import raise_if_interrupted
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery, SameStepReport
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import JobStore
-from cw_snapshot.coordinator.state.jobs.termination import stop
 from cw_snapshot.snapshot.kernel import tree as trees
 
 _STEP_LIMIT = timedelta(minutes=10)

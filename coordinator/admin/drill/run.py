@@ -47,11 +47,11 @@ from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.recovery.same_step import has_hook
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions,
 from cw_snapshot.coordinator.admin.gpu_check.steps import DriverSteps
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Trainings
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import GpuCheckReport, LateError, Verdicts, limited
-from cw_snapshot.coordinator.state.directory import require_root
+from cw_snapshot.coordinator.records.directory import require_root
 from cw_snapshot.errors import CwError, ExitCode
 
 

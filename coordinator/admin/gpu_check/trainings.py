@@ -18,8 +18,8 @@ from pathlib import Path
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.work_folder import work_folder_of

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, Facts, answers
 from cw_snapshot.coordinator.admin.status.report_bundle import write_private
-from cw_snapshot.coordinator.state.directory import sync_folder
+from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 

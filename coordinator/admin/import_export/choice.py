@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord, is_outdated, stale_trees
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, OpenMigration
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 
 
 @dataclass(frozen=True, slots=True)

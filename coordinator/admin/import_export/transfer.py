@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.admin.import_export.choice import RecordedJob, best_record, relocated
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
-from cw_snapshot.coordinator.cluster.leases import job_leases
 from cw_snapshot.coordinator.cluster.lost_trees import reconstruct_job
 from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.config.settings import Settings
@@ -27,12 +27,12 @@ from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON, ALWAYS_ON_KEY
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.storage.shared import REBUILT_MARKS
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.storage.shared import REBUILT_MARKS
-from cw_snapshot.coordinator.state.store.directory import DirectoryStore
-from cw_snapshot.coordinator.state.store.interface import ClusterStore, ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 
 COPIED, REBUILT, KEPT, FAILED = "copied", "rebuilt", "kept", "failed"
@@ -210,7 +210,7 @@ class _Transfer:
         if taken:
             rebuilt = reconstruct_job(taken[0], survey.seen)
             lease, since = (
-                job_leases.lease_status(job, self._cluster),
+                leases.lease_status(job, self._cluster),
                 summary_of(taken[0])["cluster_job"]["started"],
             )
             if lease and lease.incarnation == rebuilt.incarnation and lease.started >= since:

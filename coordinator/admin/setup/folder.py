@@ -37,7 +37,7 @@ from cw_snapshot._certificates import (
 from cw_snapshot.coordinator.admin.setup.hosts import resolve, split_port, with_port
 from cw_snapshot.coordinator.host.trusted_paths import check_parents, refuse_foreign_links
 from cw_snapshot.coordinator.protocol.tls import CertificateError, read_pem
-from cw_snapshot.coordinator.state.directory import sync_folder
+from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError, ExitCode
 
 AGENT_PORT = 7431

@@ -9,8 +9,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from cw_snapshot.coordinator.config.input_files import first_errors
-from cw_snapshot.coordinator.schedulers import host_lists
-from cw_snapshot.coordinator.schedulers.slurm import client as slurm_client
+from cw_snapshot.coordinator.schedulers import host_lists, slurm_client
 from cw_snapshot.errors import CwError, ExitCode
 
 Hosts = dict[str, str]

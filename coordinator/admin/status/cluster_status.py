@@ -9,17 +9,17 @@ from functools import partial
 
 from cw_snapshot.coordinator.admin.status.outages import JobSurvey, NodeCondition, NodeOverview
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently, findings_of
-from cw_snapshot.coordinator.cluster.leases import job_leases
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 _CONDITIONS: dict[object, NodeCondition] = {
@@ -93,7 +93,7 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     if found.state == "running" and wants_same_step(job.labels):
         found.same_step = readiness(job, cluster).verdict
     lost = [tree for tree, node in enumerate(job.nodes) if tree not in trees or node in found.lost_trees]
-    lease = job_leases.lease_status(job.id, cluster) if lost and job.lease else None
+    lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
     if lease and lease.incarnation == job.incarnation and lease.silent_for:
         found.last_renewal = time.time() - max(lease.silent_for[tree] for tree in lost)
     return found

@@ -38,16 +38,16 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.state import operation_records as records
-from cw_snapshot.coordinator.state.directory import StateDamagedError, read_json
-from cw_snapshot.coordinator.state.jobs import running_findings, start_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords, unimported_warning
-from cw_snapshot.coordinator.state.jobs.local import InvalidNameError, JobRecord
-from cw_snapshot.coordinator.state.leader import current_leader
-from cw_snapshot.coordinator.state.operations.shared import SharedOperations
-from cw_snapshot.coordinator.state.owners import owner_of
-from cw_snapshot.coordinator.state.store.interface import StoreHealth
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords, unimported_warning
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
+from cw_snapshot.coordinator.records.leader import current_leader
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.records.store.interface import StoreHealth
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.kinds import EntryKind

@@ -23,8 +23,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.host.trusted_paths import refuse_foreign_links
 from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers
-from cw_snapshot.coordinator.state.jobs.local import JobStore, to_json
-from cw_snapshot.coordinator.state.operation_records import (
+from cw_snapshot.coordinator.records.jobs.local import JobStore, to_json
+from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
     RECORD,
     operation_of_snapshot,
@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.state.operation_records import (
     read_record,
     status_of,
 )
-from cw_snapshot.coordinator.state.operations.recording import open_log
+from cw_snapshot.coordinator.records.operations.recording import open_log
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs

@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
     cluster_documents,
 )
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.errors import CwError
 
 _FOR_ROOT = "only root sees the details, which may name other users' jobs"

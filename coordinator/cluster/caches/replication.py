@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheChanges,
     CacheSettle,
 )
-from cw_snapshot.coordinator.state.operations.recording import Operation
+from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.protocol.messages.topics import CacheSettle
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.owners import of_uid, owner_of_commit
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of_commit
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotAmbiguousError, SnapshotNotFoundError
 

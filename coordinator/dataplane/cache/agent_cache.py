@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
-from cw_snapshot.coordinator.state.directory import make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 
 _FILE = "agent-cache.json"
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, other_writers, refuse_foreign_links
-from cw_snapshot.coordinator.state.directory import flocked, make_private_dir, write_json
+from cw_snapshot.coordinator.records.directory import flocked, make_private_dir, write_json
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:

@@ -45,7 +45,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
     ProbeStartQuestion,
 )
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, NoAnswer, QuestionT, Topic
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 

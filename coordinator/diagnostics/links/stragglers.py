@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.diagnostics.links.straggler_rules import (
 )
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import ProcessWaits, WaitsAnswer, WaitsQuestion
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 __all__ = ["Straggler", "StragglerMonitor", "recent_straggler", "straggler_of"]

@@ -25,10 +25,10 @@ from typing import TypeVar
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.node.checks.watcher import AGAIN_SOON
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.state.directory import check_lock_path, flocked
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
-from cw_snapshot.coordinator.state.liveness import lock_is_held
+from cw_snapshot.coordinator.records.directory import check_lock_path, flocked
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.kernel import freezer, procfs

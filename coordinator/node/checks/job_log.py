@@ -10,8 +10,8 @@ import stat
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
-from cw_snapshot.coordinator.state.jobs import running_findings, start_findings
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.findings import Finding

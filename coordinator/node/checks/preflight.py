@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.node.phases.nccl_take import NcclTakeParticipant
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.snapshot.findings import Finding
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.ids import shorten_id
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, tree_stores
-from cw_snapshot.coordinator.state.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, tree_stores
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs

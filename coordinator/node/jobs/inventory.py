@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, TreesAnswer, TreeStateJson
-from cw_snapshot.coordinator.state.jobs.local import JobStore, JobView, tree_stores
+from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
 
 
 def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersAnswer, ListenersQuestion
-from cw_snapshot.coordinator.state.jobs.local import tree_store, tree_stores
-from cw_snapshot.coordinator.state.jobs.termination import wait_for_remaining_processes
+from cw_snapshot.coordinator.records.jobs.local import tree_store, tree_stores
+from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_processes
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.net import tcp_diag

@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
-from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.job_log import truncation
 

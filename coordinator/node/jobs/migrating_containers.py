@@ -8,9 +8,9 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerAnswer, ContainerQuestion
-from cw_snapshot.coordinator.state.directory import read_typed
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, tree_store
+from cw_snapshot.coordinator.records.directory import read_typed
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_store
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 MIGRATED_RECORD = "migrated.json"

@@ -7,11 +7,11 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesAnswer, OlderCopiesQuestion, OlderCopy
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_stores
-from cw_snapshot.coordinator.state.jobs.standbys import mark_replaced, replaced_by
-from cw_snapshot.coordinator.state.jobs.termination import stop
-from cw_snapshot.coordinator.state.owners import owner_of
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.standbys import mark_replaced, replaced_by
+from cw_snapshot.coordinator.records.jobs.termination import stop
+from cw_snapshot.coordinator.records.owners import owner_of
 
 
 def end(node: str, settings: Settings, question: OlderCopiesQuestion) -> OlderCopiesAnswer:

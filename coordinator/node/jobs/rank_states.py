@@ -5,8 +5,8 @@ from __future__ import annotations
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
 from cw_snapshot.coordinator.protocol.messages.topics import RanksAnswer, RanksQuestion
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore
-from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, describe_statuses
 from cw_snapshot.snapshot.kernel import tree as trees
 

@@ -13,10 +13,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     NoAnswer,
     RollbackQuestion,
 )
-from cw_snapshot.coordinator.state.jobs.local import JobView, tree_store, tree_stores
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.rollback_marks import has_left, order_rollback, rollback_order
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, job_incarnation
+from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_incarnation
 
 
 def describe(_node: str, settings: Settings, question: JobQuestion) -> ContainerTreesAnswer:

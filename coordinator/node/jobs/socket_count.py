@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.topics import SocketsAnswer, TreeQuestion
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.snapshot.preflight.prediction.tree_size import count_sockets
 
 

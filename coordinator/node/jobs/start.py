@@ -20,10 +20,10 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_key
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.same_step.injection import with_hook
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, new_record
-from cw_snapshot.coordinator.state.jobs.start_findings import to_record
-from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
+from cw_snapshot.coordinator.records.jobs.start_findings import to_record
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.state.jobs.start_findings import from_record, to_record
+from cw_snapshot.coordinator.records.jobs.start_findings import from_record, to_record
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.start import start_checks
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts

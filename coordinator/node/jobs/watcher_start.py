@@ -13,8 +13,8 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_stores
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.running import CheckHistory, not_checked

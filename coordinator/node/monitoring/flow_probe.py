@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerFlowAnswer, ContainerFlowQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoAnswer, FlowEchoQuestion
-from cw_snapshot.coordinator.state.jobs.local import tree_store
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.snapshot.network import netns
 
 _REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ, _REPAIR_WINDOW = 19, 20, 21, 29

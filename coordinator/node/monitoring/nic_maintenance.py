@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUseQuestion, NicUserJson
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.nccl import disabled_nics, plugin_control
 from cw_snapshot.snapshot.kernel import procfs, tree

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     WaitsAnswer,
     WaitsQuestion,
 )
-from cw_snapshot.coordinator.state.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.kernel import procfs, tree
 

@@ -12,7 +12,12 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.state.directory import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.directory import (
+    StateDamagedError,
+    make_private_dir,
+    read_json,
+    write_json,
+)
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.prediction import calibration
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.coordinator.state.jobs.termination import killed_on_purpose
+from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.gpu.backend import (
     GpuCopyLostError,
     GpuLockCrashedError,

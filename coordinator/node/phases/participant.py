@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
-from cw_snapshot.coordinator.state.jobs.local import JobStore
-from cw_snapshot.coordinator.state.operations.recording import Operation
+from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.interfaces import ChunkBroker

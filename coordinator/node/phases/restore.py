@@ -32,16 +32,16 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
     RestorePlanResult,
 )
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.local import (
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobRecord,
     JobState,
     discard_incarnation,
     new_record,
 )
-from cw_snapshot.coordinator.state.jobs.standbys import builds_registry, container_log, process_key
-from cw_snapshot.coordinator.state.jobs.termination import wait_for_remaining_processes
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, container_log, process_key
+from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_processes
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu

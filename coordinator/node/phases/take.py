@@ -47,9 +47,9 @@ from cw_snapshot.coordinator.protocol.messages.take import (
     TreeReportJson,
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.coordinator.state.jobs.standbys import mark_saved
-from cw_snapshot.coordinator.state.jobs.termination import kill_root, killed_on_purpose
-from cw_snapshot.coordinator.state.owners import ROOT, owner_of
+from cw_snapshot.coordinator.records.jobs.standbys import mark_saved
+from cw_snapshot.coordinator.records.jobs.termination import kill_root, killed_on_purpose
+from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.snapshot.containers import preflight_checks
 from cw_snapshot.snapshot.criu.binary import find_criu

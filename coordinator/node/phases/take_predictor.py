@@ -10,7 +10,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.phases import calibration
 from cw_snapshot.coordinator.node.phases.take_report import CollapseReport
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.state.operations.take_history import past_takes, predict_rates
+from cw_snapshot.coordinator.records.operations.take_history import past_takes, predict_rates
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight.prediction import collapse, tree_size

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import Paral
 from cw_snapshot.coordinator.host.thread_priority import background_session, normal_priority, yield_to_job
 from cw_snapshot.coordinator.node.phases.take_errors import ShadowsDoNotFitError
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.state.owners import ROOT
+from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.images.metadata.schema import find_problem

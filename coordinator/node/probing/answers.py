@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
     ProbeStartQuestion,
 )
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
-from cw_snapshot.coordinator.state.directory import read_json, write_json
+from cw_snapshot.coordinator.records.directory import read_json, write_json
 from cw_snapshot.errors import CwError
 
 _RESTART_SECONDS = 5.0

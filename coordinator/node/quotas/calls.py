@@ -9,7 +9,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node.quotas.slots import SlotCounter, SlotLimit
-from cw_snapshot.coordinator.state.owners import ROOT, of_uid
+from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
-from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.sandboxes import creator_of

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.jobs.user_view import running_jobs_of
-from cw_snapshot.coordinator.state.owners import ROOT
+from cw_snapshot.coordinator.records.jobs.user_view import running_jobs_of
+from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.errors import LimitError
 
 

@@ -14,9 +14,9 @@ from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_resc
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobView
-from cw_snapshot.coordinator.state.jobs.rollback_marks import replay_outcome
-from cw_snapshot.coordinator.state.jobs.user_view import user_tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RescueReport, needed_groups
 from cw_snapshot.snapshot.kernel import tree as trees

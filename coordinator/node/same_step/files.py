@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
-from cw_snapshot.coordinator.state.jobs.rollback_marks import rescues_folder
+from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.job_log import disk_reserve
 

@@ -22,14 +22,14 @@ from cw_snapshot.coordinator.operations.jobs.local import LocalJobHandle
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.state.operation_records import operations_dir, running_restore
-from cw_snapshot.coordinator.state.operations.abort import abort
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records.operation_records import operations_dir, running_restore
+from cw_snapshot.coordinator.records.operations.abort import abort
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
-    from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+    from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 
 LOCAL_NODE = "-"
 """The node name that reports show for a job of this machine."""

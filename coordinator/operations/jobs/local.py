@@ -11,10 +11,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.operations.jobs.handle import LOCAL_NODE, JobExit, JobHandle, JobReport
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.jobs import termination
-from cw_snapshot.coordinator.state.jobs.local import JobState, to_json
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs import termination
+from cw_snapshot.coordinator.records.jobs.local import JobState, to_json
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:

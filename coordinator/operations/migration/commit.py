@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigrati
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.errors import CwError, ExitCode
 
 

@@ -32,13 +32,13 @@ from cw_snapshot.coordinator.protocol.messages.containers import (
     ContainerQuestion,
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.start_findings import from_record
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
-from cw_snapshot.coordinator.state.jobs.start_findings import from_record
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
-from cw_snapshot.coordinator.state.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE

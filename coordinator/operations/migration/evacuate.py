@@ -24,10 +24,10 @@ from cw_snapshot.coordinator.operations.migration.pods import migrate_pods
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 

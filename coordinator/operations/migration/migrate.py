@@ -8,9 +8,9 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
+from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
-from cw_snapshot.coordinator.cluster.leases import job_leases
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures
@@ -53,7 +53,7 @@ from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMi
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, OpenMigration
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 
@@ -369,7 +369,7 @@ class _Migration:
             self._executor.stage("measure" if self._plan_only else "ahead")
             held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
             if any(held):
-                self._executor.refuse_old_agents(self._nodes, job_leases.PROTOCOL)
+                self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
             parts = {
                 t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
                 for t in planned

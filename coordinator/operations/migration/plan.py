@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 

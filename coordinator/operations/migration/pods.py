@@ -24,6 +24,12 @@ from cw_snapshot.coordinator.operations.migration.plan import MigrationReport, M
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api
 from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_checks import missing_rights, pod_refusals
@@ -36,12 +42,6 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import (
     pod_path,
     why_waiting,
 )
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
-from cw_snapshot.coordinator.state.jobs.local import InvalidNameError
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
-from cw_snapshot.coordinator.state.store.opening import kubernetes_api
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import refusal
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import RANKS, RanksQuestion
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 

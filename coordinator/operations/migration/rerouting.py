@@ -17,7 +17,7 @@ from typing import Any
 from cw_snapshot.coordinator.operations.placement import FIRST_EPHEMERAL_PORT, Interfaces, pair_interfaces
 from cw_snapshot.coordinator.operations.remembered_addresses import listening_ports
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.tcp import in_transit

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverCo
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
 HOUR = 3600.0
 _DAY = 24 * HOUR

@@ -31,10 +31,10 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
 from cw_snapshot.coordinator.policy.jobs.discovery import RecentRecords, healable_jobs
 from cw_snapshot.coordinator.policy.jobs.obstacles import actions_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-from cw_snapshot.coordinator.state.directory import NoStateDirError, StateDamagedError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.leader import NotLeaderError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.directory import NoStateDirError, StateDamagedError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.snapshot.findings import Finding
 
 _POLL_INTERVAL = timedelta(seconds=0.5)

@@ -12,11 +12,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import spares
+from cw_snapshot.coordinator.cluster import leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of
-from cw_snapshot.coordinator.cluster.leases import job_leases
 from cw_snapshot.coordinator.cluster.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
@@ -36,15 +35,15 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.recovery.container_loss import ContainerTree
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
-from cw_snapshot.coordinator.state.operation_records import last_snapshot, operations_by_age, read_record
-from cw_snapshot.coordinator.state.operations.shared import SharedOperations
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
@@ -235,7 +234,7 @@ class HealthChecker:
         )
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
-        job_leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
+        leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
 
     def witness_health(self, job: ClusterJob) -> WitnessHealth:
         cluster = self._cluster()

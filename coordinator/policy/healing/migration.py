@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault

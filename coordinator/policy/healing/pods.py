@@ -12,10 +12,10 @@ from datetime import timedelta
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod, tainted_nodes
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
-from cw_snapshot.coordinator.state.store.opening import kubernetes_api
 from cw_snapshot.errors import CwError
 
 _SWEEP_INTERVAL = timedelta(seconds=10)

@@ -29,8 +29,8 @@ from cw_snapshot.coordinator.policy.healing.outages import (
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import snapshot_time
 

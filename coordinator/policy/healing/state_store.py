@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.records.directory import StateDamagedError
 
 SCHEMA = "cw-snapshot/policy-healing/1"
 

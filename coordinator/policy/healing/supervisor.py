@@ -27,10 +27,10 @@ from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.leader import NotLeaderError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:

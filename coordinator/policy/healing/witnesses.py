@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth

@@ -15,12 +15,12 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sa
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_store
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, read_records, tree_store
-from cw_snapshot.coordinator.state.owners import owner_of
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 

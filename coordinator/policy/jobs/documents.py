@@ -11,15 +11,20 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.directory import StateDamagedError, make_private_dir, read_json, write_json
-from cw_snapshot.coordinator.state.leader import check_term
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import (
+    StateDamagedError,
+    make_private_dir,
+    read_json,
+    write_json,
+)
+from cw_snapshot.coordinator.records.leader import check_term
+from cw_snapshot.coordinator.records.store.interface import (
     ClusterStore,
     ClusterStoreUnreachableError,
     Document,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
 
 SCHEDULES = "policy/jobs"

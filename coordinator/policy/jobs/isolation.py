@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
-from cw_snapshot.coordinator.state.jobs.local import check_name
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
 _LONGEST = 300

@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
-from cw_snapshot.coordinator.state import operation_records as records
+from cw_snapshot.coordinator.records import operation_records as records
 
 
 class RecoverableTakes:

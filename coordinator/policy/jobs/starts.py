@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage, cluster_documents
-from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:  # it imports pydantic, which most starts can do without

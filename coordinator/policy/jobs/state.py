@@ -24,8 +24,8 @@ from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from cw_snapshot.coordinator.host.signals import causing_signal
-from cw_snapshot.coordinator.state.jobs.ids import is_named_for
+from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind

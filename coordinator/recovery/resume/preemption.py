@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.host.signals import causing_signal
-from cw_snapshot.coordinator.state.directory import BusyError
+from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 T = TypeVar("T")

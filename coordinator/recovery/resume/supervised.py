@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequ
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.state.operation_records import stopping_snapshot
+from cw_snapshot.coordinator.records.operation_records import stopping_snapshot
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import label, merge_similar

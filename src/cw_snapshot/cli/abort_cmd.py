@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.operations.abort import abort, describe_outcome
-from cw_snapshot.coordinator.state.operations.lookup import locate
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.operations.abort import abort, describe_outcome
+from cw_snapshot.coordinator.records.operations.lookup import locate
 from cw_snapshot.errors import ExitCode
 
 

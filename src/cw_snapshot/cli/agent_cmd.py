@@ -41,7 +41,7 @@ def agent_command(
     --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening, and
     reloads these three files when they change.
     """
-    from cw_snapshot.coordinator.state.jobs.removal import expire_in_background
+    from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
     network = {"node": node, "listen": listen, "authority": authority, "certificate": certificate, "key": key}
     missing = [f"--{name}" for name, value in network.items() if not value]

@@ -23,7 +23,7 @@ def drain_command(context: CommandContext, reason: str | None, nodes: list[str])
     Their jobs keep running. A policy with `migrate: {on: [drain]}` moves them off, and so does `migrate`.
     With a cluster store this holds for all machines. Slurm is not told.
     """
-    from cw_snapshot.coordinator.state import audit
+    from cw_snapshot.coordinator.records import audit
 
     members = open_membership(context, nodes)
     why = " ".join((reason or "").encode(errors="replace").decode().split())[:500] or "no reason given"

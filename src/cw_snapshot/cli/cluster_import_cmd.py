@@ -10,7 +10,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.cli.cluster_nodes_cmd import open_membership
-from cw_snapshot.coordinator.state.directory import StateDamagedError
+from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -26,7 +26,7 @@ def publish_command(context: CommandContext) -> None:
     All machines choose spares from what is published, and warn if their own file differs. Run this after you
     have changed `nodes` or `spares`, and copy the file to the other machines.
     """
-    from cw_snapshot.coordinator.state import audit
+    from cw_snapshot.coordinator.records import audit
 
     members = open_membership(context)
     if not members.shared:

@@ -22,7 +22,7 @@ def resume_command(context: CommandContext, nodes: list[str]) -> None:
     them. Run it before a fenced node is powered on, and after its jobs have been recovered: their proof of
     death goes too. Slurm is not told.
     """
-    from cw_snapshot.coordinator.state import audit
+    from cw_snapshot.coordinator.records import audit
 
     members = open_membership(context, nodes)
     with audit.action(context.settings, "resume", nodes=nodes):

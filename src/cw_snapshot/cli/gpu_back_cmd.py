@@ -8,8 +8,8 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import job_lock
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.take import gpu_rescue

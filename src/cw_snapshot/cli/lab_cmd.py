@@ -17,7 +17,7 @@ from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.parameters import parse_seconds, renamed_option
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.host.resource_limits import callers_core_limit
-from cw_snapshot.coordinator.state.directory import require_root
+from cw_snapshot.coordinator.records.directory import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.lab import fabric, host_names, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab

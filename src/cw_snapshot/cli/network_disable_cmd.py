@@ -13,7 +13,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import printable
-from cw_snapshot.coordinator.state.directory import require_root
+from cw_snapshot.coordinator.records.directory import require_root
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _asking(
     """Yield a function that disables or enables the NIC, or with None only looks at it."""
     from cw_snapshot.coordinator.protocol import deadlines
     from cw_snapshot.coordinator.protocol.messages import topics
-    from cw_snapshot.coordinator.state import audit
+    from cw_snapshot.coordinator.records import audit
 
     require_root()
     with audit.action(context.settings, action, nic=nic, nodes=[node] if node else []):

@@ -77,7 +77,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
     from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
-    from cw_snapshot.coordinator.state.jobs.removal import expire_in_background
+    from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()

@@ -11,9 +11,9 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.state.jobs import running_findings, start_findings
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobView, read_records, to_json
+from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree

@@ -11,7 +11,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, size_text, truncate
 from cw_snapshot.coordinator.host.redaction import Redactor
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:

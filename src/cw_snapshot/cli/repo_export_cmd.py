@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 

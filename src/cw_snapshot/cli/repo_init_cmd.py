@@ -13,7 +13,7 @@ from cw_snapshot.cli.base.command import (
 )
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.coordinator.config.settings import parse_size
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 

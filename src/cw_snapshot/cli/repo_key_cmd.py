@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:

@@ -151,7 +151,7 @@ def prune_command(
     longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
     that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
     """
-    from cw_snapshot.coordinator.state import audit, leader
+    from cw_snapshot.coordinator.records import audit, leader
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
     from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 

@@ -9,7 +9,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share, print_problems, random_seed
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.status_page_cmd import output_file, write_status_page
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.operation_records import find_operation
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.errors import ExitCode, UsageError
 
 

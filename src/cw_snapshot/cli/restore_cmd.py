@@ -23,7 +23,7 @@ from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
-from cw_snapshot.coordinator.state.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, label, merge_similar

@@ -8,10 +8,10 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs import removal
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs import removal
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.errors import CwError, ExitCode
 
 

@@ -8,8 +8,8 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.errors import ExitCode, UsageError
 
 _OUTCOMES = {

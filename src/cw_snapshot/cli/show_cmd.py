@@ -14,7 +14,7 @@ from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 

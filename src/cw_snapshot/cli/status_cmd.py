@@ -13,9 +13,9 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.tables import print_table, size_text, truncate
 from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.admin.status.unhealed import unhealed_jobs
-from cw_snapshot.coordinator.state.operation_records import DIED, ELSEWHERE, RUNNING
-from cw_snapshot.coordinator.state.operations.lookup import summaries
-from cw_snapshot.coordinator.state.requester import format_requester
+from cw_snapshot.coordinator.records.operation_records import DIED, ELSEWHERE, RUNNING
+from cw_snapshot.coordinator.records.operations.lookup import summaries
+from cw_snapshot.coordinator.records.requester import format_requester
 
 _RECENT = 10
 """How many finished operations to show without --all."""

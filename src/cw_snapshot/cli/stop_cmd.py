@@ -9,8 +9,8 @@ from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job_to_stop
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.state import audit
-from cw_snapshot.coordinator.state.operation_records import JobBeingRestoredError, running_restore
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.errors import ExitCode, UsageError
 
 

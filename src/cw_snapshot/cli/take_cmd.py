@@ -19,8 +19,8 @@ from cw_snapshot.cli.base.notice_options import notice_of, notice_options
 from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.take_output import print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
-from cw_snapshot.coordinator.state.jobs.local import JobState
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, merge_similar
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 

@@ -29,9 +29,9 @@ from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import caller_confinement, local_socket
 from cw_snapshot.coordinator.node.quotas import connections, running_jobs
-from cw_snapshot.coordinator.state import audit, requester
-from cw_snapshot.coordinator.state.jobs.ids import id_prefixes
-from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.coordinator.records import audit, requester
+from cw_snapshot.coordinator.records.jobs.ids import id_prefixes
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
 
 _BACKLOG = 1 << 20

@@ -10,7 +10,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
-from cw_snapshot.coordinator.state import audit
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.errors import (

@@ -8,10 +8,10 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
-from cw_snapshot.coordinator.state.jobs.local import InvalidNameError, JobNotFoundError
-from cw_snapshot.coordinator.state.operation_records import OperationNotFoundError
-from cw_snapshot.coordinator.state.operations import abort
-from cw_snapshot.coordinator.state.operations.lookup import locate
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError
+from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError
+from cw_snapshot.coordinator.records.operations import abort
+from cw_snapshot.coordinator.records.operations.lookup import locate
 from cw_snapshot.errors import CwError, ExitCode
 
 

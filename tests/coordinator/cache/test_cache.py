@@ -33,7 +33,7 @@ from cw_snapshot.coordinator.dataplane.cache.write_backend import CacheDamagedEr
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
 from cw_snapshot.coordinator.node.cache_service import sweep
-from cw_snapshot.coordinator.state.owners import of_uid
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.backends.urls import open_backend

@@ -32,13 +32,13 @@ from cw_snapshot.coordinator.operations.jobs.cluster import ClusterJobHandle
 from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.epochs import Epochs
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords, OpenMigration
-from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore
-from cw_snapshot.coordinator.state.store.directory import DirectoryStore
-from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.epochs import Epochs
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords, OpenMigration
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 
 
 class Agent:

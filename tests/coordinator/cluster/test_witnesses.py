@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.leases.witness_choice import choose
+from cw_snapshot.coordinator.cluster.witness_choice import choose
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA, ClusterFile
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.schedulers.slurm.output import parse_topology
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.slurm_output import parse_topology
 
 
 def nodes(count: int) -> dict[str, str]:

@@ -16,14 +16,14 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.store.interface import (
     MAX_DOCUMENT_BYTES,
     ClusterStore,
     StoreConflictError,
     StoredDocument,
 )
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import InternalError, LimitError
 from tests.engine import eventually
 
@@ -31,7 +31,7 @@ RIVALS = 8
 _HOLDER = """
 import sys
 from pathlib import Path
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import CwError
 

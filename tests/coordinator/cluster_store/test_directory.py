@@ -15,16 +15,16 @@ import pytest
 from cw_snapshot.coordinator.config.cluster_file import ClusterFileError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
-from cw_snapshot.coordinator.state.directory import (
+from cw_snapshot.coordinator.records.directory import (
     BusyError,
     StateDamagedError,
     flocked,
     job_lock,
     write_json,
 )
-from cw_snapshot.coordinator.state.store import directory
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.opening import SHARED_MARK, open_store
+from cw_snapshot.coordinator.records.store import directory
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import SHARED_MARK, open_store
 from tests.coordinator.cluster_store.contract import StoreContract
 
 
@@ -113,7 +113,7 @@ def test_opening_the_directory_imports_nothing_slow(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text(json.dumps(cluster | {"nodes": {"n1": "127.0.0.1:1"}}))
     program = """
 import sys, types, pathlib
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 here = pathlib.Path.cwd()
 assert open_store(types.SimpleNamespace(state_dir=here, cluster=here / "cluster.json")).get("a.json") is None
 assert not {"grpc", "cryptography", "pydantic", "asyncio"} & sys.modules.keys()

@@ -17,12 +17,12 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.settings_checks import check_store
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.store.etcd import client, health, keys
-from cw_snapshot.coordinator.state.store.etcd import etcd_subset_pb2 as api
-from cw_snapshot.coordinator.state.store.etcd.client import DEADLINE_SECONDS
-from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
-from cw_snapshot.coordinator.state.store.interface import (
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.store.etcd import client, health, keys
+from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
+from cw_snapshot.coordinator.records.store.etcd.client import DEADLINE_SECONDS
+from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.records.store.interface import (
     ClusterStoreDeniedError,
     ClusterStoreFullError,
     ClusterStoreUnreachableError,

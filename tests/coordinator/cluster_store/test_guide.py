@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.lab.etcd import program
 from tests.engine import COMMAND, eventually
 

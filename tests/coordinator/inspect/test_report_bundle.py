@@ -22,12 +22,12 @@ from cw_snapshot.coordinator.admin.status.report_bundle import (
 )
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.redaction import HIDDEN
-from cw_snapshot.coordinator.state.operation_records import (
+from cw_snapshot.coordinator.records.operation_records import (
     OperationNotFoundError,
     find_operation,
     status_of,
 )
-from cw_snapshot.coordinator.state.operations.recording import operation
+from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import work_folder
 

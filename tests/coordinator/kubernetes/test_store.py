@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.config.cluster_file import KubernetesConfig
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.kubernetes.objects import object_name
-from cw_snapshot.coordinator.state.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.kubernetes.objects import object_name
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

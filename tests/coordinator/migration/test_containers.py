@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire, to_wire
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree

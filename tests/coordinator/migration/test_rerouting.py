@@ -8,7 +8,7 @@ import pytest
 
 from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, place
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
 
 NODES = {f"n{n}": {"eth0": [f"10.0.0.{n}"], "docker0": ["172.17.0.1"]} for n in range(1, 8)}

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.node.quotas import calls
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
-from cw_snapshot.coordinator.state import directory as state
-from cw_snapshot.coordinator.state.epochs import Epochs
+from cw_snapshot.coordinator.records import directory as state
+from cw_snapshot.coordinator.records.epochs import Epochs
 from cw_snapshot.snapshot.network.translation import old_addresses
 
 
@@ -54,7 +54,7 @@ def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     def full(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", str(tmp_path))
 
-    monkeypatch.setattr("cw_snapshot.coordinator.state.epochs.write_json", full)
+    monkeypatch.setattr("cw_snapshot.coordinator.records.epochs.write_json", full)
     monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
     call: Any = Call()
     begin = wire.Begin(epoch=1, operation="op", job="job", take=wire.BeginTake())

@@ -12,9 +12,9 @@ import pytest
 
 from cw_snapshot.coordinator.node.checks.watcher import next_wait
 from cw_snapshot.coordinator.node.jobs.watcher_start import FIRST_CHECK_VARIABLE, first_check_seconds
-from cw_snapshot.coordinator.state import directory as state
-from cw_snapshot.coordinator.state.jobs import running_findings
-from cw_snapshot.coordinator.state.liveness import lock_is_held
+from cw_snapshot.coordinator.records import directory as state
+from cw_snapshot.coordinator.records.jobs import running_findings
+from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.snapshot.findings import refusal
 from tests.engine import eventually
 

@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.node import lease_witness
 from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.protocol import lease_renewals
-from cw_snapshot.coordinator.state.directory import StateDamagedError, write_json
+from cw_snapshot.coordinator.records.directory import StateDamagedError, write_json
 
 
 def signed(text: bytes) -> bytes:

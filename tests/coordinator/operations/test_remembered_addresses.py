@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.operations.remembered_addresses import (
     keep_remembered,
     return_to_first_nodes,
 )
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.network.addresses import AddressMap
 

@@ -26,8 +26,8 @@ from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import _previous_snapshot, take
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, new_record
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.kernel import procfs

@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     issues_from_readings,
 )
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from tests.coordinator.policy.ward import Ward
 from tests.fabric_verdicts import verdict
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from cw_snapshot.coordinator.policy.healing.decisions import pair_with_standbys
-from cw_snapshot.coordinator.state.jobs.standbys import Standby, TargetContainer
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from tests.coordinator.policy.test_obstacles import shown, ward_in
 from tests.coordinator.policy.ward import Ward
 

@@ -28,13 +28,13 @@ from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES, cl
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.state import leader
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.local import JobStore, new_record, now_text, tree_store
-from cw_snapshot.coordinator.state.leader import NotLeaderError
-from cw_snapshot.coordinator.state.store.interface import ClusterStore, ClusterStoreUnreachableError
-from cw_snapshot.coordinator.state.store.opening import open_store
+from cw_snapshot.coordinator.records import leader
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record, now_text, tree_store
+from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import POLICY, World

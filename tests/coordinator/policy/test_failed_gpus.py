@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, SensorReadings
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.coordinator.policy.ward import Ward
 
 FIELDS = "on_node_loss: recover, recover: {failed_gpus: true}, migrate: {on: [gpu], drain_source: true}"

@@ -29,8 +29,8 @@ from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError
 from tests.coordinator.policy.ward import RECOVERED, Ward, rules_with
 

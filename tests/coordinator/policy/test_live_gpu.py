@@ -9,7 +9,7 @@ import pytest
 
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError
 from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from tests.coordinator.policy.ward import Ward, rules_with
 
 LIVE = "gpu: true, max_pause: 2s, migrate: {on: [nic], live_gpu: true}"

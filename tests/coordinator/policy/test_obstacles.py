@@ -25,9 +25,9 @@ from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, LocalPolicy
 from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.state.jobs.local import new_record, now_text
-from cw_snapshot.coordinator.state.jobs.user_view import UserJobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
+from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import POLICY, World

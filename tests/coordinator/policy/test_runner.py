@@ -39,8 +39,8 @@ from cw_snapshot.coordinator.policy.runner import (
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
-from cw_snapshot.coordinator.state.directory import make_private_dir
-from cw_snapshot.coordinator.state.jobs.local import JobStore, new_record
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree

@@ -9,7 +9,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
 from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
 from cw_snapshot.coordinator.policy.metrics import _healing_samples
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from tests.coordinator.policy.ward import Ward
 
 

@@ -20,8 +20,8 @@ from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext, JobSupervisor
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
 RECOVERED = {
     "recovered": True, "snapshot": "S", "level": "durable", "proofs": {}, "trees": [],

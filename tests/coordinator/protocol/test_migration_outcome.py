@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.protocol import migration_outcome
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
-from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
 
 KEY, PATIENT, BRIEF = "ab" * 32, timedelta(seconds=30), timedelta(seconds=0.1)
 

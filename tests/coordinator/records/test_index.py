@@ -22,14 +22,14 @@ from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.policy.jobs import discovery
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.state.directory import StateDamagedError
-from cw_snapshot.coordinator.state.epochs import Epochs
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.index import backfill, entries
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobStore, new_record, tree_store
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
-from cw_snapshot.coordinator.state.jobs.user_view import UserJobRecords, running_jobs_of
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.epochs import Epochs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.index import backfill, entries
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords, running_jobs_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.coordinator.cluster.test_jobs import IDLE, cluster

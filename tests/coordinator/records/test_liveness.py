@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError, JobOutOfSightError, PartOfJobError
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, JobState, JobStore
-from cw_snapshot.coordinator.state.jobs.termination import stop
-from cw_snapshot.coordinator.state.liveness import RUNNING_LOCK
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError, JobOutOfSightError, PartOfJobError
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore
+from cw_snapshot.coordinator.records.jobs.termination import stop
+from cw_snapshot.coordinator.records.liveness import RUNNING_LOCK
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs
 

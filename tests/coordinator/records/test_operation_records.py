@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.state.jobs.local import JobNotFoundError, JobStore
-from cw_snapshot.coordinator.state.operation_records import (
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobStore
+from cw_snapshot.coordinator.records.operation_records import (
     JobBeingRestoredError,
     OperationNotFoundError,
     find_operation,
@@ -21,8 +21,8 @@ from cw_snapshot.coordinator.state.operation_records import (
     status_of,
     summary,
 )
-from cw_snapshot.coordinator.state.operations.expiry import expired_records
-from cw_snapshot.coordinator.state.requester import format_requester, identify_requester
+from cw_snapshot.coordinator.records.operations.expiry import expired_records
+from cw_snapshot.coordinator.records.requester import format_requester, identify_requester
 from cw_snapshot.snapshot.kernel import procfs
 
 NOW = datetime(2026, 6, 15, 12, 0, 0, tzinfo=UTC)

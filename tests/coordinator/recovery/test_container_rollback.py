@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, TargetContainer
 from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_loss import ContainerTree, assess_containers
 from cw_snapshot.coordinator.recovery.container_rollback import (
@@ -17,7 +18,6 @@ from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerSurvey,
     NoReplacementContainerError,
 )
-from cw_snapshot.coordinator.state.jobs.standbys import Standby, StandbyRegistry, TargetContainer
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 SURVIVOR = ContainerTree("n1", 0, 0, "running", standby="7-1", trees=2)

@@ -17,8 +17,8 @@ from cw_snapshot.coordinator.cluster.lost_trees import (
     stale_trees,
     unreachable_trees,
 )
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.storage.format.commit import Commit, NodeManifest
 
 JOB = ClusterJob("job", 1, ["a", "b"], [], "2001")

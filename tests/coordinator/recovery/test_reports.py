@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.lost_trees import (
     JobLoss,
     TreeRecord,
@@ -15,12 +15,12 @@ from cw_snapshot.coordinator.cluster.lost_trees import (
     state_without_loss,
 )
 from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 from cw_snapshot.coordinator.recovery.wording import redone_text
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from tests.coordinator.recovery.test_lost_trees import JOB, commit
 
 

@@ -14,15 +14,15 @@ import pytest
 from cw_snapshot.coordinator.admin.drill.replay_check import first_difference
 from cw_snapshot.coordinator.cluster import hook_states
 from cw_snapshot.coordinator.node.same_step.files import NoRoomForRescueError, RescueFolder
-from cw_snapshot.coordinator.recovery import same_step
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.state.jobs.local import new_record, tree_store
-from cw_snapshot.coordinator.state.jobs.removal import remove
-from cw_snapshot.coordinator.state.jobs.rollback_marks import (
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.removal import remove
+from cw_snapshot.coordinator.records.jobs.rollback_marks import (
     replay_outcome,
     rescues_folder,
     save_replay_outcome,
 )
+from cw_snapshot.coordinator.recovery import same_step
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.process.launch import LaunchedTree

@@ -17,11 +17,11 @@ from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.store.interface import HoldLostError
 
 ONE, TWO = ClusterJob("one", 0, ["a"], [], ""), ClusterJob("two", 0, ["b"], [], "")
 

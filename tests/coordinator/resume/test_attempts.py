@@ -9,13 +9,13 @@ import pytest
 
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.policy.keeping import apply_retention, retention_decisions
+from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.recovery.resume.attempts import (
     NotResumedError,
     StrictlyNotResumedError,
     newest_good,
     resume,
 )
-from cw_snapshot.coordinator.state.directory import StateDamagedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad, unmark_bad

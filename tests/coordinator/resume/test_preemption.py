@@ -11,10 +11,10 @@ import pytest
 
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.node.phases.take_errors import JobEndedError, TakeAbortedError
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.recovery.resume import preemption as notice_module
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice, grace_forecast
-from cw_snapshot.coordinator.state.directory import BusyError
-from cw_snapshot.coordinator.state.jobs.errors import JobNotRunningError
 from cw_snapshot.errors import CwError, UsageError
 
 

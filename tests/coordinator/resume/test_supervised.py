@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.operations.jobs.lookup import job_on
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.recovery.resume import supervised
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, JobRecords
 
 
 @pytest.mark.parametrize("gpu", [False, True])

@@ -11,10 +11,10 @@ import pytest
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA, ClusterFileError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.plain import NodeOutOfServiceError
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 
 
 def scheduler(folder, **keys):

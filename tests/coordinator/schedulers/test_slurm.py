@@ -11,16 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_start_check
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
-from cw_snapshot.coordinator.schedulers.slurm import client as slurm_client
-from cw_snapshot.coordinator.schedulers.slurm import start_check as slurm_start_check
-from cw_snapshot.coordinator.schedulers.slurm.output import (
+from cw_snapshot.coordinator.schedulers.slurm_output import (
     parse_configuration,
     parse_cpus,
     parse_job,
     parse_nodes,
 )
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 ASKED = "gres:gpu:8|N/A|N/A|N/A|OK"

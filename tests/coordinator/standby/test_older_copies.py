@@ -9,9 +9,9 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs import older_copies
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.recovery import silence_watch
-from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_store
-from cw_snapshot.coordinator.state.owners import owner_of
 from cw_snapshot.errors import UsageError
 from tests.coordinator.standby.test_silent_nodes import record_of
 

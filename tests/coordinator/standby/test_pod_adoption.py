@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.standby import pod_adoption, pod_hosts
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.store.directory import DirectoryStore
 
 
 @pytest.mark.parametrize("alone", [True, False])

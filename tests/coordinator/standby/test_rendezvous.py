@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
-from cw_snapshot.coordinator.state.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 

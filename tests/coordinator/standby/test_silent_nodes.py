@@ -14,20 +14,20 @@ import pytest
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
-from cw_snapshot.coordinator.cluster.leases.job_leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
 from cw_snapshot.coordinator.operations.jobs.lookup import job_on
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.state.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.state.jobs.local import tree_store
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry
 from tests.coordinator.records.test_index import on_nodes, record_of
 from tests.loopback import agent_on_loopback
 

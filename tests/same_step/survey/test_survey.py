@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from cw_snapshot.coordinator.cluster import hook_states
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 HERE = Path(__file__).parent
 PROJECT = HERE.parents[2]

@@ -10,8 +10,8 @@ from typing import Any
 from cw_snapshot.coordinator.host.slurm_allocation import with_allocation_labels
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, TargetContainer
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, TargetContainer
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
 from cw_snapshot.snapshot.migration import container_requirements

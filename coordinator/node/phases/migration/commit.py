@@ -21,13 +21,13 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
-from cw_snapshot.coordinator.state.directory import write_json
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
-from cw_snapshot.coordinator.state.jobs.local import JobStore, tree_store
-from cw_snapshot.coordinator.state.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.state.jobs.rollback_marks import mark_left
-from cw_snapshot.coordinator.state.jobs.standbys import StandbyRegistry, mark_arrived
+from cw_snapshot.coordinator.records.directory import write_json
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, mark_arrived
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes

@@ -17,10 +17,10 @@ from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages.migration import MigrationCompleteResult
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.state.directory import make_private_dir, write_json
-from cw_snapshot.coordinator.state.jobs.local import JobRecord, discard_incarnation, new_record
-from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE
-from cw_snapshot.coordinator.state.jobs.standbys import builds_registry, container_log, mark_arriving
+from cw_snapshot.coordinator.records.directory import make_private_dir, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, discard_incarnation, new_record
+from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, container_log, mark_arriving
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import refusals

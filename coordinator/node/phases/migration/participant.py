@@ -39,9 +39,9 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
-from cw_snapshot.coordinator.state.directory import job_lock
-from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
-from cw_snapshot.coordinator.state.jobs.local import JobStore
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs

@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
 )
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
-from cw_snapshot.coordinator.state.jobs.local import JobStore, read_records
+from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from cw_snapshot.snapshot.kernel import tree as trees

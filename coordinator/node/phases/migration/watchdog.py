@@ -19,11 +19,11 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.state.directory import BusyError, job_lock, read_json, read_record
-from cw_snapshot.coordinator.state.jobs.decision_log import DecisionLog
-from cw_snapshot.coordinator.state.jobs.local import JobState, JobStore, read_records, tree_stores
-from cw_snapshot.coordinator.state.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
-from cw_snapshot.coordinator.state.liveness import process_alive
+from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, read_record
+from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_stores
+from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
+from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.snapshot.network import routes
 

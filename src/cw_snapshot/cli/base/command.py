@@ -24,8 +24,8 @@ from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.state.directory import make_private_dir, require_root
-from cw_snapshot.coordinator.state.permissions import secure_state_dir
+from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
+from cw_snapshot.coordinator.records.permissions import secure_state_dir
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
 from cw_snapshot.errors.base import EXIT_MEANING
 from cw_snapshot.storage.format.compression import Compression
@@ -33,7 +33,7 @@ from cw_snapshot.storage.format.compression import Compression
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
-    from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
+    from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
     from cw_snapshot.storage.catalog.repository import Repository
 
 _NAME_A_REPOSITORY = "to work on a repository of your own instead, name it with --repo"
@@ -79,8 +79,8 @@ class CommandContext:
             require_root(_NAME_A_REPOSITORY if _needs_only_repository() else "")
 
     def store(self) -> JobRecords:
-        from cw_snapshot.coordinator.state.jobs.cluster import JobRecords
-        from cw_snapshot.coordinator.state.jobs.user_view import UserJobRecords
+        from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+        from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 
         require_root()
         secure_state_dir(make_private_dir(self.settings.state_dir))
@@ -91,8 +91,8 @@ class CommandContext:
     def repository(self) -> Repository:
         from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
         from cw_snapshot.coordinator.config.open_repository import open_repository
-        from cw_snapshot.coordinator.state import audit
-        from cw_snapshot.coordinator.state.user_repository import UserRepository
+        from cw_snapshot.coordinator.records import audit
+        from cw_snapshot.coordinator.records.user_repository import UserRepository
         from cw_snapshot.storage.errors import KeyNeededError
 
         self.require_repository_rights()

@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
-from cw_snapshot.coordinator.state.jobs import start_findings
-from cw_snapshot.coordinator.state.jobs.local import check_name, parse_labels
+from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
@@ -147,7 +147,7 @@ def _slurm_findings(context: CommandContext, nodes: list[str] | None) -> list[Fi
     number = slurm_allocation.with_allocation_labels({}, caller_environment()).get(slurm_allocation.JOB_LABEL)
     if not (nodes and number and context.settings.ask_slurm):
         return []
-    from cw_snapshot.coordinator.schedulers.slurm import start_check as slurm_start_check
+    from cw_snapshot.coordinator.schedulers import slurm_start_check
 
     return slurm_start_check.findings(number, nodes)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from cw_snapshot.coordinator.state.jobs.ids import NameNotYoursError
+from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 ALLOWED = {

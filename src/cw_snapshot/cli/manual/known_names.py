@@ -17,8 +17,8 @@ from threading import Thread
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
-from cw_snapshot.coordinator.state.jobs.index.entries import JobIndex
-from cw_snapshot.coordinator.state.operation_records import is_node_part, operations_by_age, read_record
+from cw_snapshot.coordinator.records.jobs.index.entries import JobIndex
+from cw_snapshot.coordinator.records.operation_records import is_node_part, operations_by_age, read_record
 
 _TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200

@@ -11,7 +11,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs import listeners
-from cw_snapshot.coordinator.state.jobs.local import new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 

@@ -9,8 +9,8 @@ import pytest
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, NicReading, SensorReadings
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import records, topics
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.state.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.storage.write.stats import WriteStats
 
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.state.jobs.storage.packing import JobEntry, PackedEntry, pack, unpack
+from cw_snapshot.coordinator.records.jobs.storage.packing import JobEntry, PackedEntry, pack, unpack
 
 LARGE = {f"10.0.{n >> 8}.{n & 255}": "10.1.0.1" for n in range(3000)}
 ENTRY = JobEntry({"record": {"id": "j", "former_addresses": LARGE}}, 7, {"lock": "token"}, 1.5)

@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state.directory import BusyError, StateDamagedError
-from cw_snapshot.coordinator.state.jobs.cluster import (
+from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError
+from cw_snapshot.coordinator.records.jobs.cluster import (
     ClusterJob,
     ClusterJobStore,
     JobRecords,
     OpenMigration,
 )
-from cw_snapshot.coordinator.state.jobs.user_view import JobIdTakenError, UserJobRecords
-from cw_snapshot.coordinator.state.store.directory import DirectoryStore
-from cw_snapshot.coordinator.state.store.etcd.store import EtcdStore
-from cw_snapshot.coordinator.state.store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, UserJobRecords
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
 from tests.coordinator.records.test_index import record_of
 from tests.engine import eventually
 from tests.etcd import EmptyEtcd

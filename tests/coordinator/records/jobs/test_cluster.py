@@ -3,7 +3,7 @@ from __future__ import annotations
 import fcntl
 from dataclasses import asdict, replace
 
-from cw_snapshot.coordinator.state.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 
 
 def test_a_move_keeps_a_stop_that_began_meanwhile(tmp_path):

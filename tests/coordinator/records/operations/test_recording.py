@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.state.directory import NoStateDirError
-from cw_snapshot.coordinator.state.operation_records import host, read_progress, read_record
-from cw_snapshot.coordinator.state.operations import progress as progress_file
-from cw_snapshot.coordinator.state.operations import recording
-from cw_snapshot.coordinator.state.operations.progress import ProgressFile
-from cw_snapshot.coordinator.state.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.directory import NoStateDirError
+from cw_snapshot.coordinator.records.operation_records import host, read_progress, read_record
+from cw_snapshot.coordinator.records.operations import progress as progress_file
+from cw_snapshot.coordinator.records.operations import recording
+from cw_snapshot.coordinator.records.operations.progress import ProgressFile
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.errors import UsageError
 from tests.engine import eventually
 

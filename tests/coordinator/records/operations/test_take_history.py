@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.state.operations.take_history import (
+from cw_snapshot.coordinator.records.operations.take_history import (
     ASSUMED_RATE_OF_CORE,
     PastTake,
     past_takes,

@@ -1,0 +1,394 @@
+"""Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md)."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.lease_guard_start import FIRST_GRANT_TIMEOUT
+from cw_snapshot.coordinator.protocol.lease_rules import (
+    LONGEST_TERM,
+    SHORTEST_TERM,
+    Lease,
+    LeaseState,
+    majority,
+    remaining,
+)
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.records import lease_json
+from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+
+PROTOCOL = 6
+"""The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
+lease guard.
+"""
+NO_LEASE = "lease-lost"
+"""The code of the finding in the record of a job that a recovery could not give a lease again."""
+_FEWEST_WITNESSES = 3
+_PROBE_TIMEOUT = timedelta(seconds=5)
+_VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
+_Replies = Mapping[str, WitnessReply]
+
+
+class TooFewWitnessesError(CwError):
+    """A lease needs at least 3 witnesses, or one dead node would end the job; the cluster has {witnesses}.
+
+    Fix: add nodes to the cluster file, and to its `witnesses`. A witness needs only an agent. To restore a
+    snapshot without its lease: `cw-snapshot restore --no-lease`.
+    """
+
+    code = "too-few-witnesses"
+    exit_code = ExitCode.REFUSED
+
+
+class LeaseHeldError(CwError):
+    """Another start or restore of job {job} holds its lease, and may be running.
+
+    Fix: `cw-snapshot stop {job}` ends it. If its nodes are dead, try again when the lease has run out.
+    """
+
+    code = "lease-held"
+    exit_code = ExitCode.REFUSED
+
+
+class NoLeaseError(CwError):
+    """The witnesses know no lease of incarnation {incarnation} of job {job}.
+
+    Fix: make sure that its silent nodes are dead, and name each with --assume-dead NODE.
+    """
+
+    code = "no-lease"
+    exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseStatus:
+    """What a majority of witnesses says of a job's lease. It lists only the trees that are known to have a
+    lease guard.
+    """
+
+    incarnation: int
+    term: timedelta
+    left: dict[int, float]
+    """By tree number: the seconds until the tree's lease runs out, unless it is renewed; 0 if it
+    has run out.
+    """
+    silent_for: dict[int, float]
+    silent_witnesses: list[str]
+    """The witnesses that had not answered when the majority had. They may just be slower."""
+    started: str = ""
+    """The start time of the incarnation that holds the lease, as in the job's record. It tells apart two runs
+    with the same incarnation number.
+    """
+    nodes: dict[int, str] = field(default_factory=dict)
+    """By tree number: the node from which the witnesses last got a request to renew the tree's lease."""
+    left_on: dict[str, float] = field(default_factory=dict)
+    """By node that has had a lease guard: the seconds until the last of its guards runs out."""
+
+    def has_run_out_on(self, node: str, cluster: Cluster) -> bool:
+        """Return whether the lease shows that a node runs no tree of the job. Only :func:`fence` makes that
+        final.
+        """
+        covers_all_trees = bool(self.left)
+        # A guard that gives an unknown name may be on any node.
+        live = [name for name, left in self.left_on.items() if left]
+        return covers_all_trees and all(name != node and name in cluster.nodes for name in live)
+
+
+def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
+    """Ask the witnesses how long each tree has left on the job's newest lease. Return None if the job has no
+    lease, or no majority answers.
+
+    The lease may still be renewed, so this does not prove that a tree is dead. :func:`fence`, which stops the
+    renewals, does.
+    """
+    with suppress(NoMajorityError), quorum_of(job_id, cluster) as quorum:
+        replies = _read_quorum(quorum)
+        if (lease := _newest(replies)) and not _is_void(lease, replies):
+            return _status(lease, replies)
+    return None
+
+
+def fence(job_id: str, incarnation: int, cluster: Cluster, started: str = "") -> LeaseStatus:
+    """Make the witnesses stop renewing the leases of this incarnation and all before it, for good.
+
+    The result gives each tree's remaining seconds (`left`): that long after this returns, the tree is dead,
+    wherever it is. The call may be repeated.
+
+    :param started: when that incarnation began. A later run under the same id may have its number.
+    :raises NoMajorityError, NoLeaseError: no tree is proven dead.
+    """
+    with quorum_of(job_id, cluster) as quorum:
+        replies = _read_quorum(quorum)
+        lease = _newest(replies, incarnation)
+        if lease is None or _is_void(lease, replies) or started not in ("", lease.started):
+            raise NoLeaseError(job=job_id, incarnation=incarnation)
+        return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
+
+
+def add_lease(
+    jobs: ClusterJobStore,
+    job: ClusterJob,
+    cluster: Cluster,
+    term: timedelta,
+    settings: Settings | None = None,
+) -> None:
+    """Give a running job a lease. If it has one already, keep that, and send it to witnesses that have missed
+    it.
+
+    :param settings: they name the cluster's store, which has the witnesses of new leases.
+    :raises CwError: that failed, and the job runs on. Some trees may have got lease guards, but the lease
+        can't yet prove a tree dead; call again.
+    """
+    if job.lease:
+        with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
+            if lease := _lease_of_job(job, _read_quorum(quorum)):
+                quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": []})
+                quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
+        return
+    check_term(cluster, term)
+    chosen = job.witnesses
+    # Guards that an earlier attempt has started need the same witnesses. Without a majority they die anyway.
+    if not chosen or len(_answering(cluster.only(chosen))) < majority(chosen):
+        chosen = for_new_lease(job, cluster, settings, partial(_answering, cluster))
+    with jobs.lock(job.id):
+        now = jobs.find(job.id)
+        if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
+            raise BusyError(job=job.id)
+        if chosen != job.witnesses:
+            job = jobs.update(job, witnesses=chosen)
+        with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
+            lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
+            start_guards(quorum, lease, job, new=False)
+        findings = [one for one in job.start_findings if one.get("code") != NO_LEASE]
+        jobs.update(job, lease=lease.term, start_findings=findings)
+
+
+def _answering(cluster: Cluster) -> list[str]:
+    with cluster.connect(list(cluster.nodes)) as clients:
+        answers = ask_all({node: partial(one.describe, "", _PROBE_TIMEOUT) for node, one in clients.items()})
+    return [node for node, answer in answers.items() if not isinstance(answer, CwError)]
+
+
+def check_term(cluster: Cluster, term: timedelta) -> None:
+    """Check that the cluster can give a lease that lasts for `term` after each renewal.
+
+    :raises UsageError, TooFewWitnessesError: the term is out of range, or there are too few witnesses.
+    """
+    if not SHORTEST_TERM <= term.total_seconds() <= LONGEST_TERM:
+        raise UsageError(what=f"the term of a lease must be from {SHORTEST_TERM:g}s to {LONGEST_TERM:g}s")
+    if len(cluster.witnesses) < _FEWEST_WITNESSES:
+        raise TooFewWitnessesError(witnesses=", ".join(cluster.witnesses))
+
+
+@contextmanager
+def leased_start(
+    job: ClusterJob, awake: Cluster, term: timedelta | None, confirm: Callable[[], object] | None = None
+) -> Iterator[None]:
+    """Wrap the start of a job's trees: acquire the lease before, and start their lease guards after.
+
+    :param confirm: as for :func:`void_leases`.
+    """
+    if not term:
+        void_leases(job.id, awake, confirm)
+        yield
+        return
+    with quorum_of(job.id, awake) as quorum:
+        lease = acquire(quorum, job, term)
+        yield
+        start_guards(quorum, lease, job, new=True)
+
+
+def acquire(
+    quorum: Quorum, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
+) -> Lease:
+    """Create a lease for a job, and have a majority of the witnesses accept it.
+
+    :param restore: the id of the restore that asks. A restore starts every tree's lease guard before the tree
+        runs, so its lease covers all trees from the beginning.
+    :param dead: nodes on which earlier incarnations are known to have ended.
+    :raises NoMajorityError, LeaseHeldError: no majority has accepted the lease.
+    """
+    check_term(quorum.cluster, term)
+    witnesses = dict(quorum.cluster.witnesses)
+    replies = quorum.ask(witnesses, {})
+    gone = _ended_guards(quorum, replies, job.incarnation, restore, dead)
+    seen = max(serial for one in replies.values() for serial in (one.book.fenced, *one.ages))
+    # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
+    serial = max(seen + 1, time.time_ns()) + secrets.randbelow(1 << 24)
+    seconds, key = term.total_seconds(), secrets.token_hex(32)
+    lease = Lease(
+        job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
+    )
+    try:
+        _admit(quorum, lease, gone)
+    except CwError:
+        withdraw(quorum, lease)
+        raise
+    return lease
+
+
+def withdraw(quorum: Quorum, lease: Lease) -> None:
+    """Tell the witnesses to drop the lease that a failed operation had acquired. It is no error if they do
+    not answer.
+    """
+    with suppress(NoMajorityError):
+        quorum.ask(lease.witnesses, {"withdraw": lease.serial})
+        quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
+
+
+def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | None = None) -> None:
+    """Tell the witnesses that a job now starts without a lease, so that the lease of an earlier run under the
+    same job id is not mistaken for the new run's.
+
+    :param awake: the nodes that have just answered; only witnesses among them are told.
+    :param confirm: raises if the caller has lost a hold on the job that can expire. Only the leases from
+        before that call are voided, so never that of the caller's successor.
+    """
+    if len(awake.witnesses) < _FEWEST_WITNESSES:
+        return
+    witnesses, newest = {node: at for node, at in awake.witnesses.items() if node in awake.nodes}, ANY_LEASE
+    with quorum_of(job_id, awake) as quorum:
+        if confirm:
+            quorum.send(witnesses, {})
+            if (lease := _newest(quorum.wait_for_rest(_VOID_TIMEOUT))) is None:
+                return
+            confirm()
+            newest = lease.serial
+        quorum.send(witnesses, {"void": newest})
+        quorum.wait_for_rest(_VOID_TIMEOUT)
+
+
+def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
+    def agrees(state: LeaseState) -> bool:
+        return state.current is not None and state.current.key == lease.key
+
+    replies = quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": list(gone)}, agrees)
+    if sum(agrees(one.book) for one in replies.values()) < majority(lease.witnesses):
+        raise LeaseHeldError(job=lease.job)
+
+
+def start_guards(
+    quorum: Quorum, lease: Lease, job: ClusterJob, *, new: bool, for_standby: bool = False
+) -> None:
+    """Give each running tree of a job its lease guard, and then mark the lease as complete. May be repeated.
+
+    :param new, for_standby: see `GuardQuestion`.
+    """
+    _admit(quorum, lease)  # an earlier command may have died when only one witness knew it
+
+    with quorum.cluster.connect(job.nodes) as clients:
+        question = GuardQuestion(lease=lease_json(lease), new=new, tree=0, for_standby=for_standby)
+        questions = {tree: (clients[node], question | {"tree": tree}) for tree, node in enumerate(job.nodes)}
+        answers_of(ask_each(topics.GUARD, questions, CALL_TIMEOUT + FIRST_GRANT_TIMEOUT))
+    _admit(quorum, replace(lease, complete=True))
+    quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
+
+
+def _ended_guards(
+    quorum: Quorum, replies: _Replies, incarnation: int, restore: str, dead: Collection[str]
+) -> set[str]:
+    """Return the ids of the lease guards of the job's earlier leases whose trees have ended.
+
+    The witnesses name the guards first, and the nodes are asked about their trees afterwards. So a guard that
+    starts in between is not mistaken for an ended one.
+
+    :raises LeaseHeldError: the tree of another guard may still run.
+    """
+    holders = {guard: holder for one in replies.values() for guard, holder in one.book.holders.items()}
+    live = {
+        guard: left
+        for one in replies.values()
+        for guard, left in one.book.seconds_left(one.silence).items()
+        if left
+    }
+    fenced = max(one.book.fenced for one in replies.values())
+    # What the caller knows of a node says nothing about a rival's restore there.
+    rivals = {
+        lease.serial
+        for one in replies.values()
+        for lease in one.book.leases
+        if lease.incarnation >= incarnation and lease.serial > fenced
+    }
+    gone = {guard for guard, held in holders.items() if held.node in dead and held.serial not in rivals}
+    asked = quorum.cluster.only(holders[guard].node for guard in live.keys() - gone)
+    with asked.connect(list(asked.nodes)) as clients:
+        answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
+    vacant = {
+        node
+        for node, facts in answers.items()
+        if not isinstance(facts, CwError)
+        and not (facts.running_trees or quorum.job in facts.running_jobs or set(facts.restores) - {restore})
+    }
+    gone |= {guard for guard, held in holders.items() if held.node in vacant}
+    if others := live.keys() - gone:
+        evidence = [f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left" for g in others]
+        raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))
+    return gone
+
+
+def _read_quorum(quorum: Quorum) -> _Replies:
+    """Return replies from a majority of the newest lease's witnesses, which may differ from those in the
+    cluster file.
+    """
+    replies = quorum.ask(quorum.cluster.witnesses, {})
+    lease = _newest(replies) or _newest(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
+    if lease and lease.witnesses.keys() != quorum.cluster.witnesses.keys():
+        return quorum.ask(lease.witnesses, {})
+    return replies
+
+
+def _newest(replies: _Replies, incarnation: int | None = None) -> Lease | None:
+    known = [
+        each
+        for one in replies.values()
+        for each in one.book.leases
+        if incarnation in (None, each.incarnation)
+    ]
+    return max(known, key=lambda lease: (lease.serial, lease.complete), default=None)
+
+
+def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
+    lease = _newest(replies, job.incarnation)
+    if lease is None or any(one.book.fenced >= lease.serial for one in replies.values()):
+        return None
+    return lease if lease.started == job.started else None
+
+
+def _is_void(lease: Lease, replies: _Replies) -> bool:
+    return any(one.book.void and lease.serial in one.ages for one in replies.values())
+
+
+def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
+    grants = [
+        (one.silence[guard], holder)
+        for one in replies.values()
+        for guard, holder in one.book.holders.items()
+        if holder.serial <= lease.serial
+    ]
+    # A tree that no witness has heard from yet gets a term from the lease's beginning.
+    age = max(one.ages.get(lease.serial, 0) for one in replies.values())
+    trees = range(lease.trees if lease.complete else 0)
+    silent_for, left, nodes = dict.fromkeys(trees, age), dict.fromkeys(trees, remaining(lease.term, age)), {}
+    left_on: dict[str, float] = {}
+    for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
+        left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
+        if holder.tree in trees:
+            left[holder.tree] = max(left[holder.tree], remaining(holder.term, silence))
+            if holder.serial == lease.serial:
+                silent_for[holder.tree], nodes[holder.tree] = silence, holder.node
+    unheard = [node for node in lease.witnesses if node not in replies]
+    term = timedelta(seconds=lease.term)
+    return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes, left_on)

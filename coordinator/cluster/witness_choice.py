@@ -1,0 +1,119 @@
+"""Choose the witnesses of a new lease, in a cluster whose store keeps their list (docs/internals/leases.md).
+
+A lease never changes its witnesses, so the job's record names them, and the list matters only to new leases.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from ipaddress import ip_network
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.store.interface import Document
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers import slurm_client
+from cw_snapshot.errors import CwError
+
+KEY, SCHEMA = "witnesses.json", "cw-snapshot/witnesses/1"
+_MANY, _FEW = 5, 3
+"""How many witnesses a lease gets. Four would survive no more deaths than three."""
+
+
+def with_witnesses_of(job: ClusterJob | None, cluster: Cluster) -> Cluster:
+    """Return the cluster with the witnesses that a job's record names, or else as it is."""
+    if job is None or not job.witnesses:
+        return cluster
+    return replace(cluster, witnesses={n: cluster.nodes[n] for n in job.witnesses if n in cluster.nodes})
+
+
+def for_new_lease(
+    job: ClusterJob, cluster: Cluster, settings: Settings | None, awake: Callable[[], Collection[str]]
+) -> list[str]:
+    """Return what a job's record must name as the witnesses of its new lease, and replace the dead ones in
+    the store's list. Without a store that is nothing: they are the cluster file's.
+
+    :param awake: returns the nodes that answer; called only if they matter.
+    :raises ClusterStoreUnreachableError: nothing was changed.
+    """
+    if settings is None or settings.cluster is None or not (store := open_store(settings)).shared:
+        return []
+    file = ClusterFile.load(settings.cluster)
+    if file.witnesses is not None:
+        return list(file.witnesses)
+
+    @cache
+    def zones() -> Mapping[str, str]:
+        if not file.zones and settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
+            with suppress(CwError):  # names and networks will do
+                return slurm_client.switches()
+        return file.zones
+
+    changed = partial(_with_living, cluster.nodes, set(awake()), zones)
+    stored: list[str] = (store.update(KEY, changed) or {})["nodes"]
+    return stored
+
+
+def _with_living(
+    nodes: Mapping[str, str], awake: set[str], zones: Callable[[], Mapping[str, str]], old: Document | None
+) -> Document:
+    listed = (old or {}).get("nodes")
+    present = [name for name in listed if isinstance(name, str)] if isinstance(listed, list) else []
+    return {"schema": SCHEMA, "nodes": choose(nodes, awake, present, zones)}
+
+
+def choose(
+    nodes: Mapping[str, str],
+    awake: Collection[str],
+    present: Sequence[str] = (),
+    zones: Callable[[], Mapping[str, str]] = dict,
+) -> list[str]:
+    """Return the `present` witnesses that answer, and as many others as are needed. No I/O.
+
+    Each new one is in the zone that has the fewest, then in such a network, then as far from the others as
+    possible in the order of the names, since neighbours by name tend to share a rack. A silent node is chosen
+    only if too few answer.
+
+    :param nodes: HOST:PORT of each node's agent.
+    :param zones: returns the zone, rack or switch of the nodes for which it is known.
+    """
+    living = {node for node in awake if node in nodes}
+    wanted = min(len(nodes), _MANY if len(nodes) >= _MANY and len(living) >= _MANY - 1 else _FEW)
+    chosen = [node for node in dict.fromkeys(present) if node in living][:wanted]
+    if len(chosen) == wanted:
+        return chosen
+    place = {node: at for at, node in enumerate(sorted(nodes, key=_natural))}
+    zone, network = zones(), {node: _network(address) for node, address in nodes.items()}
+
+    def rank(in_zone: Counter[str | None], in_network: Counter[str], node: str) -> tuple[int, ...]:
+        gaps = (abs(place[node] - place[other]) for other in chosen)
+        distance = min((min(gap, len(place) - gap) for gap in gaps), default=0)
+        silent = 0 if node in living else 1 if node in present else 2
+        return silent, in_zone[zone.get(node)], in_network[network[node]], -distance, place[node]
+
+    while len(chosen) < wanted:
+        key = partial(rank, Counter(map(zone.get, chosen)), Counter(network[node] for node in chosen))
+        chosen.append(min(place.keys() - chosen, key=key))
+    return chosen
+
+
+def _natural(name: str) -> list[tuple[int, str]]:
+    """Return a sort key that puts n2 before n10."""
+    return [(len(part) if part.isdecimal() else 0, part) for part in re.split(r"(\d+)", name)]
+
+
+def _network(address: str) -> str:
+    """Return the /24 or /64 of HOST:PORT, or for a host name its domain."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return str(ip_network((host, 64 if ":" in host else 24), strict=False))
+    except ValueError:
+        return host.partition(".")[2]

@@ -1,0 +1,156 @@
+"""The audit trail: JSON lines that say who did what, sent to syslog and appended to a file.
+
+Each action writes one line before it begins and one with its outcome, so even a command that is killed leaves
+a trace. No function here raises, or is called while a job is paused. Format: docs/guides/users.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.records.requester import identify_requester, origin
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.job_log import disk_reserve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign, open_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.format.commit import SnapshotRef
+
+_AUTHPRIV_INFO = 10 << 3 | 6
+"""The syslog(3) priority of audit lines: authpriv.info. Ordinary users can't read this facility's log."""
+_SYSLOG_SECONDS = 0.2
+_LONGEST_TEXT = 256
+_LONGEST_LIST = 32
+_USERS = ("socket", "standby")
+_stuck: set[str] = set()
+"""The paths of the syslog sockets to which the last audit line could not be sent. Later sends to them don't
+block, until one succeeds.
+"""
+
+
+@contextmanager
+def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any]]:
+    """Write one audit line before the block runs, and one with its outcome afterwards. Yields the fields of
+    the second line, so that the caller can add to them.
+
+    :param what: fields for both lines: `job`, `snapshot`, ...; `who` if this process serves several callers.
+    """
+    fields = {"action": name, "id": secrets.token_hex(8), **what}
+    _write(settings, "begin", fields)
+    try:
+        yield fields
+    except BaseException as error:
+        fields |= outcome_of(error)
+        raise
+    finally:
+        _write(settings, "end", {"outcome": "ok"} | fields)
+
+
+def on_repository(
+    settings: Settings, name: str, repository: Repository, ref: SnapshotRef | None = None, **what: Any
+) -> AbstractContextManager[dict[str, Any]]:
+    """Return a context that writes audit lines before and after an action on a repository or one of its
+    snapshots.
+    """
+    named = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
+    return action(settings, name, **named, repository=repository.backend.location, **what)
+
+
+def denied(settings: Settings, name: str, error: BaseException, **what: Any) -> None:
+    """Write an audit line about a request that was refused, with the error that says why."""
+    _write(settings, "denied", {"action": name, **what, **outcome_of(error)})
+
+
+def outcome_of(error: BaseException) -> dict[str, str]:
+    if isinstance(error, CwError):
+        return {"outcome": error.code, "message": error.message}
+    return {"outcome": type(error).__name__}
+
+
+def audit_deletions(settings: Settings, repository: Repository) -> Repository:
+    """Make a repository object write audit lines for each snapshot that it deletes, and return it."""
+    repository.deleting = lambda ref: on_repository(settings, "delete", repository, ref)
+    return repository
+
+
+def _truncate(value: Any) -> Any:
+    """Return a value for an audit line, with its long strings and lists shortened. Users choose some of the
+    text, and syslog would cut off a line that is too long.
+    """
+    if isinstance(value, Mapping):
+        return {key: _truncate(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_truncate(one) for one in value[:_LONGEST_LIST]]
+    return value if value is None or isinstance(value, int | float) else str(value)[:_LONGEST_TEXT]
+
+
+def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
+    if os.getuid() != 0 and settings.audit_file is None:  # a user's own repository: the trail is root's
+        return
+    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
+    entry = _truncate({**head, "who": origin() | identify_requester(), **fields})
+    line = json.dumps(entry).encode()
+    file = settings.audit_file or settings.state_dir / "audit.jsonl"
+    append = partial(_append, denial=event == "denied", users=entry["who"].get("via") in _USERS)
+    for put, where in ((_send, settings.audit_socket), (append, str(file))):
+        try:
+            if where:
+                put(where, line)
+        except OSError as error:
+            warn_once(f"audit lines don't reach {where}: {error.strerror or error}")
+
+
+def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
+    with socket.socket(socket.AF_UNIX, kind) as syslog, suppress(FileNotFoundError):  # there may be none
+        syslog.settimeout(0 if path in _stuck else _SYSLOG_SECONDS)
+        try:
+            syslog.connect(path)
+            syslog.sendall(b"<%d>cw-snapshot-audit[%d]: %s\n" % (_AUTHPRIV_INFO, os.getpid(), line))
+            _stuck.discard(path)
+        except OSError as error:
+            if error.errno != errno.EPROTOTYPE or kind == socket.SOCK_STREAM:
+                _stuck.add(path)
+                raise
+            _send(path, line, socket.SOCK_STREAM)
+
+
+def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
+    """Append a line to the audit file. The file is opened anew for each line, which allows rotation and
+    `chattr +a`.
+
+    Any user can cause any number of lines, and must not be able to fill the disk. Part of the disk is
+    reserved for job and operation records. So a line about a denied request is refused once the file is
+    larger than half of the free space beyond that reserve. A line about an ordinary user's action is refused
+    once half of the reserve is used.
+    """
+    flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+    with open_path(Path(path).parent, make=0o700) as folder:
+        fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
+    try:
+        seen = os.fstat(fd)
+        if is_foreign(seen) and seen.st_uid != folder.stat.st_uid:
+            raise OSError(errno.EPERM, f"it belongs to uid {seen.st_uid}")
+        disk = os.fstatvfs(fd)
+        free, reserve = disk.f_bavail * disk.f_frsize, disk_reserve.reserve(disk)
+        if reserve and ((denial and seen.st_size > (free - reserve) / 2) or (users and free < reserve / 2)):
+            raise OSError(errno.ENOSPC, "its disk is nearly full; rotate it, or free space")
+        if seen.st_size and os.pread(fd, 1, seen.st_size - 1) != b"\n":  # a full disk tore the last line
+            line = b"\n" + line
+        if os.write(fd, line + b"\n") <= len(line):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    finally:
+        os.close(fd)

@@ -1,0 +1,76 @@
+"""Epochs number the operations on a job in increasing order, so that a node can refuse a stale one."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
+from cw_snapshot.errors import CwError
+
+_MAX_JOBS = 256
+_FORGOTTEN = "*"
+"""The key in the file of epochs (operation numbers) that holds the highest one of all jobs dropped from the
+file. That number applies to every job that has no entry.
+"""
+
+
+class Epochs:
+    """The number (epoch) of each job's newest operation, kept in a file of bounded size."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+
+    def newest(self, job: str) -> int:
+        """Return the number (epoch) of the job's newest operation, or 0 if it has had none."""
+        known = read_json(self._path) or {}
+        return int(known.get(job, known.get(_FORGOTTEN, 0)))
+
+    def newest_of_trees(self, job: str) -> int:
+        """Return the number (epoch) of the newest operation on any of this node's trees of a job. They are
+        kept under the keys JOB/TREE.
+        """
+        known = read_json(self._path) or {}
+        wanted = (job, _FORGOTTEN)
+        return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
+
+    def next(self, job: str, seen: int = 0) -> int:
+        """Record and return the number (epoch) of a new operation on a job, which is larger than all before.
+
+        :param seen: the newest epoch the nodes know, perhaps from another coordinator or before a clock
+            correction.
+        """
+        epoch = max(self.newest(job) + 1, seen + 1, time.time_ns() // 1_000_000)
+        self.begin(job, epoch)
+        return epoch
+
+    def begin(self, job: str, epoch: int) -> bool:
+        """Record `epoch` as the number of the job's newest operation, and return True. Return False, and
+        record nothing, if an operation with this number or a higher one has already begun.
+        """
+        with self._lock:
+            known = read_json(self._path) or {}
+            if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):
+                return False
+            make_private_dir(self._path.parent)
+            write_json(self._path, _newest({**known, job: epoch}))
+            return True
+
+    def trim(self) -> None:
+        """Drop the oldest jobs from the file of operation numbers, if an older release, which kept every job,
+        has let it grow too large.
+        """
+        with self._lock, suppress(OSError, CwError):
+            if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
+                write_json(self._path, _newest(known))
+
+
+def _newest(known: dict[str, int]) -> dict[str, int]:
+    jobs = sorted(known.keys() - {_FORGOTTEN}, key=known.__getitem__)
+    if len(jobs) <= _MAX_JOBS:
+        return known
+    forgotten = max(known.get(_FORGOTTEN, 0), known[jobs[-_MAX_JOBS - 1]])
+    return {_FORGOTTEN: forgotten, **{job: known[job] for job in jobs[-_MAX_JOBS:]}}

@@ -1,0 +1,520 @@
+"""Records of jobs that run on several nodes, in the cluster's store.
+
+This module must be quick to import: every command about a job uses it to check whether the job is on several
+nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field, fields, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.records.directory import BusyError, parse_record, parse_typed
+from cw_snapshot.coordinator.records.jobs.local import (
+    InvalidNameError,
+    JobNotFoundError,
+    JobStore,
+    check_name,
+    read_records,
+)
+from cw_snapshot.coordinator.records.jobs.storage.directory import DirectoryJobDocuments
+from cw_snapshot.coordinator.records.jobs.storage.documents import JobDocuments
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    HoldLostError,
+)
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.config.settings import Settings
+
+_NAMED_JOBS = 5
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterJob:
+    """The record of a job on several nodes, which describes its newest incarnation."""
+
+    id: str
+    incarnation: int
+    nodes: list[str]
+    """The node of each tree, in NODE_RANK order."""
+    command: list[str]
+    started: str
+    user: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    restored_from: str = ""
+    former_addresses: dict[str, str] = field(default_factory=dict)
+    """Maps the IP addresses that the job had on earlier nodes, before a restore, to its current ones."""
+    ends: float | None = None
+    """When the job's Slurm allocation ends (its time limit), in seconds since 1970; None if that is
+    unknown.
+    """
+    stopped: bool = False
+    """Whether `cw-snapshot stop` has ended the job on every node that could still run it."""
+    redirects: list[list[Any]] = field(default_factory=list)
+    """The job's ports that migrations have moved to another node, oldest first. Each is [kind of socket,
+    address that peers know, port, real address]. New connections to the known address and port are redirected
+    to the real address. Port 0 is every other port of an address that the job has left.
+    """
+    aliases: list[list[Any]] = field(default_factory=list)
+    """The job's UDP ports that have moved to another IP address in this incarnation, while peers still use
+    the old one. Each is [kind of socket, address that peers know, port, real address]; see
+    docs/internals/routes.md.
+    """
+    owner: str = ""
+    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`. If empty, the owner is the Unix user that
+    the job runs as.
+    """
+    lease: float = 0
+    """The term of the job's lease in seconds; 0 if it has none (docs/internals/leases.md)."""
+    stop_asked: bool = False
+    """Whether `stop` has begun or `take --stop` has ended the job, so that it must not be recovered."""
+    leaving: list[str] = field(default_factory=list)
+    """The nodes that the job is being moved off, by a recovery or by a stop and restore. If this is set and
+    the job is down, that move is unfinished.
+    """
+
+    first_started: str = ""
+    """For a restored job, when `cw-snapshot run` first started it, in UTC and ISO 8601. Empty if unknown."""
+    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    """The findings of the preflight checks when the job's trees were started, each as a JSON object."""
+    first_nodes: list[str] = field(default_factory=list)
+    """The node on which each tree was started, by whose addresses the job knows it. Empty until the job's
+    first restore or migration.
+    """
+    witnesses: list[str] = field(default_factory=list)
+    """The witnesses of the job's lease, in a cluster with a store. If empty, they are the cluster file's."""
+
+    @property
+    def in_containers(self) -> bool:
+        """Return whether the job's trees run in containers. A job that `run --user` has started on one
+        machine has an owner too, and keeps it when it is restored onto nodes.
+        """
+        return bool(self.owner) and not self.user
+
+    @property
+    def may_run_on(self) -> list[str]:
+        """Return the nodes that must confirm that the job has ended before another incarnation begins."""
+        return [] if self.stopped else self.nodes
+
+
+def first_start_of(record: Mapping[str, Any]) -> str:
+    """Return when `cw-snapshot run` first started the job of this record, in ISO 8601, or "" if that is
+    unknown. Restores keep this time, so it tells the job from others that have used the same id.
+    """
+    return str(record.get("first_started" if record.get("restored_from") else "started", ""))
+
+
+@dataclass(frozen=True, slots=True)
+class OpenMigration:
+    """The coordinator's record of an unfinished migration. It exists from just before the nodes prepare to
+    commit (the phase YIELD) until every node has committed or aborted.
+    """
+
+    operation: str
+    job: str
+    decider: str
+    nodes: list[str]
+    """All nodes that take part in the migration."""
+    after: dict[str, Any]
+    """The job's record as it will be if the migration commits (outcome `went`)."""
+    verdict: str = ""
+    """The migration's outcome, `went` (committed) or `ended` (aborted). Empty until it is known and the job's
+    record has been updated to match.
+    """
+    alone: bool = False
+    """The job has one container, and so no record besides this one."""
+
+    @property
+    def job_after(self) -> ClusterJob:
+        return ClusterJob(**self.after)
+
+
+def _document_of(record: ClusterJob | OpenMigration) -> Document:
+    """As `asdict`, without its deep copy: a field may have a million entries."""
+    return {part.name: getattr(record, part.name) for part in fields(record)}
+
+
+def _migration_document(migration: OpenMigration) -> Document:
+    # Older versions fail at a field of `after` that they don't know.
+    after = {k: v for k, v in migration.after.items() if k not in ("start_findings", "first_nodes")}
+    if not after.get("witnesses"):
+        after.pop("witnesses", None)
+    document = _document_of(replace(migration, after=after))
+    return {name: value for name, value in document.items() if name != "alone" or value}
+
+
+def _checked(job: str) -> str:
+    return check_name("job id", job)
+
+
+def unimported_warning(state_dir: Path) -> str:
+    """Return a warning if a machine that uses a shared store has own records of jobs that may run, or ""."""
+    own = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
+    # An agent imports those of its pods by itself.
+    jobs = sorted(job.id for job in own if not job.owner.startswith("kubernetes:"))
+    named = ", ".join(jobs[:_NAMED_JOBS]) + ", …" * (len(jobs) > _NAMED_JOBS)
+    return named and (
+        f"{state_dir} has records of jobs that may run ({named}), but only those in the cluster's store "
+        "count. `cw-snapshot cluster import` moves them there"
+    )
+
+
+def _open_and_warn(settings: Settings) -> ClusterStore:
+    store = open_store(settings)
+    with suppress(CwError, OSError):
+        if store.shared and ordinary_uid() is None and (warning := unimported_warning(settings.state_dir)):
+            warn_once(warning)
+    return store
+
+
+class ClusterJobStore:
+    """The records of the jobs on several nodes.
+
+    In a shared store, every write of this object fails with HoldLostError once another process has taken over
+    one of its locks on the job. While that store is away, records are those that this machine has last read
+    (see :meth:`outage`), and locks and writes raise ClusterStoreUnreachableError.
+
+    :param opener: returns the cluster's store, when it is first needed; None for the state directory.
+    """
+
+    def __init__(self, state_dir: Path, opener: Callable[[], ClusterStore] | None = None) -> None:
+        self._state_dir, self._opener = state_dir, opener
+        self._opened: JobDocuments = DirectoryJobDocuments(state_dir)
+
+    @staticmethod
+    def of(settings: Settings) -> ClusterJobStore:
+        """Return the records in the store that the cluster file names, or else in the state directory."""
+        return ClusterJobStore(settings.state_dir, partial(_open_and_warn, settings))
+
+    @property
+    def _documents(self) -> JobDocuments:
+        if self._opener and not self._opened.shared and (store := self._opener()).shared:
+            from cw_snapshot.coordinator.records.jobs.storage.shared import SharedJobDocuments
+
+            self._opened = SharedJobDocuments(store, self._state_dir)
+        return self._opened
+
+    @property
+    def shared(self) -> bool:
+        """Whether other machines see the same records, so that these are not out of date."""
+        return self._documents.shared
+
+    # -- records ------------------------------------------------------------------------
+
+    def _is_visible(self, record: ClusterJob) -> bool:
+        """Return whether the user of this object may know of a job."""
+        return True
+
+    def _refuse_replacing(self, record: ClusterJob) -> None:
+        """Raise if the user of this object may not give a job's id to another job."""
+
+    def _find_any(self, job: str) -> ClusterJob | None:
+        documents = self._documents
+        return parse_typed(documents.get(_checked(job), "record"), ClusterJob, documents.place(job, "record"))
+
+    def find(self, job: str) -> ClusterJob | None:
+        found = self._find_any(job)
+        return found if found and self._is_visible(found) else None
+
+    def _change(
+        self, job: str, change: Callable[[ClusterJob | None], ClusterJob | None]
+    ) -> ClusterJob | None:
+        """Replace a job's record by what `change` makes of it, and return that. If it returns its argument,
+        nothing is written. It is called again whenever another writer was faster.
+        """
+        documents, new = self._documents, None
+
+        def changed(old: Document | None) -> Document | None:
+            nonlocal new
+            found = parse_typed(old, ClusterJob, documents.place(job, "record"))
+            seen = found if found and self._is_visible(found) else None
+            if (new := change(seen)) is seen:
+                return old
+            if found:
+                self._refuse_replacing(found)
+            return _document_of(new) if new else None
+
+        documents.update(_checked(job), "record", changed)
+        if new and new.stopped:
+            self.mark_inactive(new)
+        return new
+
+    def save(self, record: ClusterJob) -> None:
+        self._change(record.id, lambda _: record)
+
+    def update(self, job: ClusterJob, **changes: Any) -> ClusterJob:
+        """Change fields in a job's saved record, and return the new record. If the saved record is no longer
+        that of the incarnation `job`, change nothing and return `job`.
+        """
+
+        def is_same(now: ClusterJob) -> bool:
+            return (now.incarnation, now.started) == (job.incarnation, job.started)
+
+        new = self._change(job.id, lambda now: replace(now, **changes) if now and is_same(now) else now)
+        return new if new and is_same(new) else job
+
+    def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
+        """Note in a job's record that a user has asked to stop this incarnation, so that it is not recovered.
+        Return the updated record.
+
+        A write error is ignored: neither a full disk nor an outage must keep a job from being stopped.
+        """
+        with suppress(OSError, ClusterStoreUnreachableError):
+            job = self.update(job, stop_asked=True)
+        return job
+
+    def mark_stopped(self, job: ClusterJob) -> None:
+        """Record that this incarnation has ended everywhere, unless another has begun meanwhile."""
+        self._change(job.id, lambda now: replace(job, stopped=True) if now == job else now)
+
+    def clear_leaving(self, job: ClusterJob) -> None:
+        """Remove from a running job's record the note that it is being moved off some nodes (`leaving`),
+        unless a command is still working on the job.
+
+        A command that died before it could stop the job and restore it elsewhere leaves that note behind. It
+        would make the job's next failure look like an unfinished move.
+        """
+        if not self.is_changing(job.id):
+            with suppress(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
+                self.update(job, leaving=[])
+
+    def roll_back(self, job: str, before: ClusterJob | None) -> None:
+        """Put back a job's previous record after a new incarnation failed to start, or delete the record if
+        there was none before. If a user asked to stop the job meanwhile, the record still says so.
+
+        If the store is away or another command has the job, the record stays, as if this process had died.
+        """
+        with suppress(ClusterStoreUnreachableError, HoldLostError):
+            self._change(
+                job,
+                lambda now: replace(before, stop_asked=True) if before and now and now.stop_asked else before,
+            )
+
+    def forget(self, job: str) -> None:
+        """Delete the record and locks of a job that has ended. The caller must hold the job's lock."""
+        self._documents.forget(_checked(job))
+
+    def stopped_before(self, job: str, time: float) -> bool:
+        """Return whether `stop` ended the job on all nodes before a time, in seconds since 1970."""
+        record = self.find(job)
+        return bool(record and record.stopped and self._documents.changed_at(job) < time)
+
+    def claim_sweep(self, period: timedelta) -> bool:
+        """Return whether it is this process's turn to remove long-ended jobs."""
+        return self._documents.claim_sweep(period)
+
+    # -- lists --------------------------------------------------------------------------
+
+    def names(self) -> list[str]:
+        """Return the ids of all multi-node jobs that have a record, including ended ones. The cost grows with
+        their number.
+        """
+        return self._documents.names()
+
+    def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+        """Return the records of the multi-node jobs that are not known to have ended. Asks no node, and reads
+        no record of an ended job.
+
+        :param log: gets the error of each damaged record.
+        """
+        documents = self._documents
+        names = documents.candidates(self._has_ended)
+        running = [job for job in read_records(sorted(names), self._find_any, log) if job and not job.stopped]
+        for job in names - {job.id for job in running}:
+            documents.unlist(job, partial(self._has_ended, job))
+        return [job for job in running if self._is_visible(job)]
+
+    def _has_ended(self, job: str) -> bool:
+        try:
+            found = self._find_any(job)
+        except CwError as error:
+            return isinstance(error, InvalidNameError)
+        return found is None or found.stopped
+
+    def listed(self) -> set[str]:
+        """Return the ids in the index of jobs that may be running, whoever owns them."""
+        return self._documents.listed()
+
+    def recent(self) -> set[str]:
+        """As :meth:`listed`, with the jobs that the state directory knows to have ended recently."""
+        return self._documents.recent()
+
+    def list_again(self, jobs: Iterable[str]) -> None:
+        """Add jobs that were found running to the index of jobs that may be running."""
+        self._documents.list_again(jobs)
+
+    def mark_inactive(self, job: ClusterJob) -> None:
+        """Remove a job from the index of jobs that may be running. Call it when none of its trees runs or is
+        about to.
+        """
+        self._documents.unlist(job.id, lambda: self.find(job.id) == job)
+
+    # -- locks --------------------------------------------------------------------------
+
+    def _documents_to_hold(self, job: str) -> JobDocuments:
+        """Return the place of the records, if the user of this object may lock the job."""
+        _checked(job)
+        return self._documents
+
+    def lock(self, job: str) -> AbstractContextManager[None]:
+        """Lock a job for a start, restore or migration.
+
+        :raises BusyError: it is already locked.
+        """
+        return self._documents_to_hold(job).hold(job, "lock")
+
+    def lock_for_take(self, job: str) -> AbstractContextManager[None]:
+        """As :meth:`lock`, but it also works while the store is away."""
+        return self._documents_to_hold(job).hold_for_take(job)
+
+    def restart_lock(self, job: str) -> AbstractContextManager[None]:
+        """Hold the lock that tells other commands that the job is being recovered, or stopped and restored on
+        other nodes. Without it they would mistake the job's ended trees for a failure.
+
+        :raises BusyError: another command is already recovering or restarting the job.
+        """
+        return self._documents_to_hold(job).hold(job, "returning")
+
+    def is_locked(self, job: str) -> bool:
+        """Return whether some command holds the lock that a start, take or restore of the job needs."""
+        return self._documents.is_held(job, "lock")
+
+    def is_changing(self, job: str) -> bool:
+        """Return whether some command holds a lock to start, take, restore, migrate or recover the job, or
+        may since the store is away. If so, a tree that is missing may be about to appear, and must not count
+        as lost.
+        """
+        return self._documents.is_held(job, "returning") or self.is_locked(job)
+
+    def epoch(self, job: str) -> int:
+        """Return the epoch of this object's locks on a job, for the nodes; 0 without a shared store."""
+        return self._documents.epoch(job)
+
+    def confirm(self, job: str, above: int = 0) -> int:
+        """Prove by a write that this object's locks on a job are still its own. Return their new
+        :meth:`epoch`, which in a shared store is higher than `above`.
+
+        :raises HoldLostError: another command has taken over.
+        """
+        return self._documents.confirm(job, above)
+
+    # -- outages ------------------------------------------------------------------------
+
+    def outage(self, job: str = "") -> ClusterStoreUnreachableError | None:
+        """Return the store's error if this object's last read of a job, or else of a list of jobs, was
+        answered from this machine's copies. Only the nodes can tell whether those are still right.
+        """
+        return self._documents.outage(job)
+
+    def require_store(self, job: str) -> None:
+        """Raise ClusterStoreUnreachableError unless a job's record can be read from the store itself."""
+        self.find(job)
+        if error := self.outage(job):
+            raise error
+
+    def recorded_epoch(self, job: str) -> int:
+        """Return the epoch of the last command that has locked a job, as far as its record knows."""
+        return self._documents.recorded_epoch(job)
+
+    # -- migrations ---------------------------------------------------------------------
+
+    def save_migration(self, migration: OpenMigration) -> None:
+        document = _migration_document(migration)
+        self._documents.update(_checked(migration.job), "migration", lambda _: document)
+
+    def revise_migration(self, migration: OpenMigration) -> None:
+        """Save a migration during its job's pause. A shared store is not waited for, and must have an earlier
+        form of it already.
+        """
+        self._documents.revise_migration(_checked(migration.job), _migration_document(migration))
+
+    def open_migration(self, job: str) -> OpenMigration | None:
+        """Return the unfinished migration of the job's current incarnation, or None. A stopped job
+        has none.
+        """
+        documents = self._documents
+        document = documents.get(_checked(job), "migration")
+        migration = parse_record(document, OpenMigration, documents.place(job, "migration"))
+        return (
+            migration if migration and (migration.alone or _is_migrating(self.find(job), migration)) else None
+        )
+
+    def follow(self, job: ClusterJob) -> None:
+        """Save a job's record as a migration that another machine may have led has left it, unless this is
+        the record of a later job.
+        """
+
+        def followed(now: ClusterJob | None) -> ClusterJob:
+            if now is None or now.started < job.started:
+                return job
+            is_over = now.started > job.started or now.stopped
+            return now if is_over else replace(job, stop_asked=now.stop_asked)
+
+        self._change(job.id, followed)
+
+    def record_outcome(self, migration: OpenMigration, outcome: str) -> None:
+        """Record a migration's outcome. If it has committed, first update the job's record to the
+        new nodes.
+        """
+
+        def moved(now: ClusterJob | None) -> ClusterJob | None:
+            if now is None or not _is_migrating(now, migration):
+                return now
+            after = replace(migration.job_after, first_nodes=now.first_nodes or now.nodes)
+            return replace(after, stop_asked=now.stop_asked, start_findings=now.start_findings)
+
+        if outcome == "went" and not migration.alone and self.open_migration(migration.job):
+            self._change(migration.job, moved)
+        self.save_migration(replace(migration, verdict=outcome))
+
+    def close_migration(self, job: str) -> None:
+        self._documents.update(_checked(job), "migration", lambda _: None)
+
+
+def _is_migrating(job: ClusterJob | None, migration: OpenMigration) -> bool:
+    return job is not None and not job.stopped and job.incarnation == migration.after["incarnation"]
+
+
+class JobRecords(JobStore):
+    """The jobs of this state directory's machine, and those on nodes of a cluster.
+
+    :param cluster: the records of the latter; None for those in the state directory.
+    """
+
+    def __init__(self, state_dir: Path, cluster: ClusterJobStore | None = None) -> None:
+        super().__init__(state_dir)
+        self.cluster = cluster or ClusterJobStore(state_dir)
+
+    @staticmethod
+    def of(settings: Settings) -> JobRecords:
+        """Return this machine's jobs, and those in the store that the cluster file names."""
+        return JobRecords(settings.state_dir, ClusterJobStore.of(settings))
+
+    def on_nodes(self, job: str) -> ClusterJob | None:
+        """Return the record of the multi-node job with this id. Return None if there is none, or if the id
+        has since been reused for a job on this node alone. Such a job needs no store.
+        """
+        if any(view.runs for view in read_records([job], self.find)):
+            return None
+        try:
+            known = self.cluster.find(job)
+        except ClusterStoreUnreachableError:
+            if self.knows(job):
+                return None
+            raise
+        with suppress(JobNotFoundError):
+            if known is not None and self.find(job).record.started > known.started:
+                return None
+        return known

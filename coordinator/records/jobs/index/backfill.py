@@ -1,0 +1,126 @@
+"""Completes the index of running jobs with those started by an older release, which kept no index. Such jobs
+exist around an upgrade or after a rollback.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.directory import NoStateDirError
+from cw_snapshot.coordinator.records.jobs.index.entries import RECENT, JobIndex
+from cw_snapshot.snapshot.kernel import procfs
+
+_PROCESSES_SECONDS = 30
+"""For how many seconds a long-lived process, such as an agent, reuses one scan of /proc for cw-init
+processes. The scan finds running jobs that the index of running jobs lacks.
+"""
+_SLACK_NANOSECONDS = 2 * 10**9
+"""The tolerance, in nanoseconds, when checking whether a job's record has changed since the index of running
+jobs was last complete. Some file systems round file times.
+"""
+_searching = threading.Lock()
+"""The lock held while all job records are scanned to fill the index, so that an agent's threads share one
+scan.
+"""
+
+
+def backfill_index(
+    index: JobIndex, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
+) -> set[str]:
+    """Scan job records, add the jobs that may still run to the index of running jobs, and mark the index
+    complete. If this is interrupted, the next reader of the index scans again.
+
+    :param written: returns the ids of the jobs to examine, each with the time at which its record was
+        written.
+    :return: the ids of the jobs that may be running, even if they could not be added to the index because the
+        state directory is full or read-only.
+    """
+    before = index.stamp
+    with _searching:
+        if index.stamp != before:
+            return set(index.entries())
+        times = written()
+        found = {job for job in times if not is_over(job)}
+        if index.add_missing(found):
+            with suppress(OSError, NoStateDirError):
+                index.mark_complete(stamp)
+                index.note_ended(sorted(times.keys() - found, key=times.__getitem__)[-RECENT:])
+        return found
+
+
+def change_times(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
+    """Return, by job id, the ctime in nanoseconds of each entry in a folder of job records. The job id is the
+    entry's name without `suffix`; names that lack the suffix are skipped.
+
+    :param since: also skip entries that last changed before this time.
+    """
+    found = {}
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name.endswith(suffix):
+                with suppress(FileNotFoundError):
+                    at = entry.stat().st_ctime_ns
+                    if since is None or at >= since - _SLACK_NANOSECONDS:
+                        found[entry.name.removesuffix(suffix)] = at
+    return found
+
+
+def modification_time(folder: Path) -> int | None:
+    try:
+        return folder.stat().st_mtime_ns
+    except FileNotFoundError:
+        return None
+
+
+@contextmanager
+def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
+    """A context in which to change a folder of job records. Afterwards it stores the folder's new
+    modification time in the index of running jobs.
+
+    A modification time that the index does not know means that an older release, which keeps no index, may
+    have written a record. That causes a scan of the records, which this avoids.
+    """
+    was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
+    yield
+    if was_current and (now := modification_time(folder)) and now != stamp:
+        with suppress(OSError):  # that costs one search
+            index.mark_complete(now)
+
+
+def jobs_with_processes(jobs: Path) -> set[str]:
+    """Return the ids of the jobs in a folder of job records for which a cw-init process or a container exists
+    on this machine.
+
+    Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
+    are worth reading.
+    """
+    found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
+    state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
+    for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
+        with suppress(OSError):
+            found.add(os.readlink(link))
+    return found
+
+
+@lru_cache(maxsize=1)
+def _inits(_period: int) -> dict[str, set[str]]:
+    """Scan /proc for cw-init processes, and return their job ids, grouped by the folder that holds the job's
+    record.
+    """
+    found: dict[str, set[str]] = {}
+    for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
+        # The name first: reading a command line waits for the process's memory.
+        with suppress(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
+            if name.read(16) == b"cw-init\n":
+                words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
+                if status := next((word for word in words if word.startswith("--status=")), None):
+                    # cw-init cuts the file's name off in place, so the folder may be all that is left.
+                    job = Path(status.removeprefix("--status=").removesuffix("status.json")).parent
+                    found.setdefault(str(job.parent), set()).add(job.name)
+    return found

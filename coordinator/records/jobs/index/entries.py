@@ -1,0 +1,146 @@
+"""The index of one folder of job records: the jobs that may be running, and the last ones that have ended.
+
+An entry of the index is an empty file named after a job. Invariant: every job whose record says that it runs
+has an entry. A writer of a record first creates a new entry, and keeps it locked until the record is in
+place. A reader deletes an entry only if it saw the entry unlocked, and then found that the job has ended. So
+no process waits for another, and one that is killed leaves at worst a needless entry.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.directory import NoStateDirError, make_private_dir, sync_folder
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+
+RECENT = 200
+"""How many ended jobs are remembered for the status page and shell completion. At most twice as many are
+kept.
+"""
+
+
+class JobIndex:
+    """An index of the jobs that may be running. Its entries are empty files named `JOB@RANDOM`. Any number of
+    processes may use it at once.
+
+    :param kind: the name of the folder of job records that it covers, in the state directory.
+    :param durable: sync new entries to disk. That is needed for jobs on other nodes, which outlive a crash of
+        this machine.
+    """
+
+    def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
+        self._folder, self._records = state_dir / "running" / kind, state_dir / kind
+        self._durable = durable
+
+    def entries(self) -> dict[str, list[str]]:
+        """Return, by job id, the names of the empty files that mark the job as possibly running."""
+        found: dict[str, list[str]] = {}
+        for name in _names(self._folder):
+            if not name.startswith("."):
+                found.setdefault(name.partition("@")[0], []).append(name)
+        return found
+
+    @contextmanager
+    def adding(self, job: str) -> Iterator[None]:
+        """Mark a job as possibly running, with an index file that stays locked so that nobody removes it.
+        Write the job's record within this context.
+        """
+        with self._file(f"{job}@{os.urandom(8).hex()}"):
+            if self._durable:
+                sync_folder(self._folder)
+            yield
+
+    def add_missing(self, jobs: Iterable[str]) -> bool:
+        """Add jobs whose records exist already to the index of running jobs. Return False if the state
+        directory is full or read-only.
+        """
+        try:
+            for job in set(jobs) - self.entries().keys():
+                with self.adding(job):
+                    pass
+        except (OSError, NoStateDirError):
+            return False
+        return True
+
+    def drop(self, job: str, entries: Iterable[str], is_over: Callable[[], bool]) -> bool:
+        """Remove a job that seems to have ended from the index of running jobs. File system errors are
+        ignored.
+
+        :param is_over: reads the record again to confirm that the job has ended. Its answer is returned.
+        """
+        settled = [name for name in entries if lock_is_held(self._folder / name) is False]
+        if not is_over():
+            return False
+        with suppress(OSError):
+            for name in settled:
+                (self._folder / name).unlink(missing_ok=True)
+            self.note_ended([job])
+        return True
+
+    def note_ended(self, jobs: Iterable[str]) -> None:
+        """Add jobs to the list of recently ended ones. Pass the oldest first."""
+        ended = self._folder / ".ended"
+        ended.mkdir(mode=0o700, exist_ok=True)
+        for job in jobs:
+            (ended / job).touch(0o600)
+        if len(names := _names(ended)) > 2 * RECENT:
+            for name in sorted(names, key=lambda name: (ended / name).stat().st_mtime_ns)[:-RECENT]:
+                (ended / name).unlink(missing_ok=True)
+
+    def recent(self) -> set[str]:
+        """Return the ids of the jobs that may be running or have ended recently, or of all jobs if there are
+        only a few. Some of the ids may no longer have a job record.
+        """
+        names = {*self.entries(), *_names(self._folder / ".ended")}
+        with suppress(FileNotFoundError), os.scandir(self._records) as records:
+            if len(few := list(islice(records, RECENT + 1))) <= RECENT:
+                names.update(entry.name.removesuffix(".json") for entry in few)
+        return names
+
+    @property
+    def stamp(self) -> int | None:
+        """Return the time, in nanoseconds, that was stored when the index was last marked as listing all
+        running jobs; None if the job records have never been scanned.
+        """
+        try:
+            return (self._folder / ".complete").stat().st_mtime_ns
+        except OSError:
+            return None
+
+    def mark_complete(self, stamp: int = 0) -> None:
+        """Note that the index lists every job that may be running, so that the job records need no scan.
+
+        :param stamp: the modification time of the folder of records for which that holds, in nanoseconds.
+        """
+        with self._file(".complete", stamp):
+            pass
+
+    @contextmanager
+    def _file(self, name: str, stamp: int = 0) -> Iterator[None]:
+        """Create an empty file that is already locked when it appears under its name, and hold the lock."""
+        if not self._folder.is_dir():
+            for folder in (self._folder.parent, self._folder):
+                sync_folder(make_private_dir(folder).parent)
+        draft = self._folder / f".{os.urandom(8).hex()}.tmp"
+        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            if stamp:
+                os.utime(fd, ns=(stamp, stamp))
+            draft.replace(self._folder / name)
+            yield
+        finally:
+            os.close(fd)
+            draft.unlink(missing_ok=True)
+
+
+def _names(folder: Path) -> list[str]:
+    try:
+        return os.listdir(folder)
+    except FileNotFoundError:
+        return []

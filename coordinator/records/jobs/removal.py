@@ -1,0 +1,178 @@
+"""Removing ended jobs from a node: their records and logs, never their snapshots."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.protocol.messages.topics import RemoveAnswer, RemoveQuestion
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import BusyError, job_lock
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
+from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.errors import CwError, ExitCode
+
+_SWEEP_EVERY = timedelta(hours=1)
+_SWEEP_PARTS = 20
+"""How many times longer than it has computed the thread that deletes long-ended jobs' records then sleeps, so
+that the rest of its process keeps answering requests.
+"""
+
+
+class JobNotEndedError(CwError):
+    """Job {job} still runs; it was not removed.
+
+    Fix: `cw-snapshot stop {job}` first.
+    """
+
+    code = "job-not-ended"
+    exit_code = ExitCode.REFUSED
+
+
+def _stores(state_dir: Path) -> list[JobStore]:
+    return [JobStore(state_dir), *tree_stores(state_dir).values()]
+
+
+def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
+    """Return the folders of job records (`JobStore`) on this node that have the job or one of its trees; with
+    `uid`, only where that user owns it.
+    """
+    known = [store for store in _stores(state_dir) if store.knows(job)]
+    return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
+
+
+def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | None = None) -> bool:
+    """Delete this node's records and logs of a job. Returns whether it had any.
+
+    :param uid: the ordinary user who asks; None for root.
+    :param ended_before: keep the job if it ended later than this, in seconds since 1970.
+    :raises JobNotEndedError, JobBeingRestoredError, BusyError: the job is in use.
+    """
+    with ExitStack() as locks:
+        locked = stores_with_job(state_dir, job, uid)
+        for store in locked:
+            locks.enter_context(job_lock(store.lock_path(job), job))
+        records = [(store, store.find(job).record) for store in locked]
+        records = [(s, record) for s, record in records if uid is None or owner_of(record) == of_uid(uid)]
+        if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
+            return False
+        if operation := running_restore(state_dir, job):
+            raise JobBeingRestoredError(job=job, operation=operation)
+        # The record may be that of an earlier stay here, while the only copy of a tree awaits an outcome.
+        if any(
+            (store.folder(job) / name).exists()
+            for store in locked
+            for name in (PREPARED_FILE, FOOTPRINT_FILE)
+        ):
+            fix = f"`cw-snapshot settle {job}`, where the job was started, finishes it"
+            raise BusyError(job=job, evidence=[f"a migration is not settled on this node; {fix}"])
+        # A restored job writes to the log of its first start, which may be in another store's folder.
+        if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
+            raise JobNotEndedError(job=job)
+        shutil.rmtree(rescues_folder(state_dir, job), ignore_errors=True)
+        for store, record in records:
+            _clear(store, record, uid)
+    return True
+
+
+def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
+    """Delete a job's logs and then its record, in this order so that an interrupted removal can be
+    repeated.
+    """
+    folder = store.folder(record.id)
+    for own in [entry for entry in folder.iterdir() if entry.is_dir()]:
+        if uid is None or own == Path(record.status).parent or not _belongs_to_other_user(own, uid):
+            shutil.rmtree(own)
+    store.forget(record.id)
+    for rest in [entry for entry in folder.iterdir() if not entry.is_dir()]:
+        rest.unlink(missing_ok=True)
+    with suppress(OSError):
+        folder.rmdir()
+
+
+def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
+    """Return whether the log in an incarnation's folder belongs to a user other than `uid`. That can happen
+    if root has given the job id to a new owner, who must not delete the previous owner's logs.
+    """
+    with suppress(FileNotFoundError):
+        return (incarnation / "output.log").lstat().st_uid != uid
+    return False
+
+
+def _end_of(record: JobRecord) -> float:
+    """Return when a job ended, in seconds since 1970. If it left no exit status, that is when its log or
+    folder last changed.
+    """
+    times = [0.0]
+    for path in (record.status, record.log, Path(record.status).parent):
+        with suppress(OSError):
+            times.append(Path(path).stat().st_mtime)
+    return max(times)
+
+
+def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAnswer:
+    """Handle a `remove` request to the agent: delete a job's records and logs from this node.
+
+    The request has the job id (`job`) and the caller's identity (`who`), which the agent adds. The response
+    says whether anything was deleted (`removed`).
+    """
+    job, uid = question["job"], caller_context.ordinary_uid(question["who"])
+    if not stores_with_job(settings.state_dir, job, uid):
+        return {"removed": False}
+    with audit.action(settings, "remove", job=job, nodes=[node], who=question["who"]):
+        return {"removed": remove(settings.state_dir, job, uid)}
+
+
+def expire(settings: Settings, before: float) -> Iterator[None]:
+    """Delete the records and logs of the jobs that ended before the time `before`, in seconds since 1970.
+    Yields after each job that it has looked at, so that the caller can sleep in between.
+    """
+    who = {"via": "keep_ended_jobs_for"}
+    for store in _stores(settings.state_dir):
+        for job in store.names():
+            with suppress(CwError, OSError):  # in use or damaged: the next sweep tries again
+                if not (view := store.find(job)).runs and _end_of(view.record) < before:
+                    with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
+                        remove(settings.state_dir, job, None, before)
+            yield
+    jobs = ClusterJobStore.of(settings)
+    period = min(settings.keep_ended_jobs_for or timedelta(), _SWEEP_EVERY) / 2
+    for job in jobs.names() if jobs.claim_sweep(period) else ():
+        with suppress(CwError, OSError):
+            if jobs.stopped_before(job, before):
+                with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
+                    if jobs.stopped_before(job, before):
+                        jobs.forget(job)
+        yield
+
+
+def expire_in_background(settings: Settings) -> None:
+    """Start a thread that keeps removing the records and logs of jobs that ended longer ago than the setting
+    `keep_ended_jobs_for`. Does nothing if that is not set.
+    """
+
+    def sweep(age: timedelta) -> None:
+        while True:
+            began = time.thread_time()
+            try:
+                for _ in expire(settings, time.time() - age.total_seconds()):
+                    time.sleep((time.thread_time() - began) * _SWEEP_PARTS)
+                    began = time.thread_time()
+            except (OSError, ValueError, CwError) as error:
+                warn_once(f"ended jobs could not be listed: {error}")
+            time.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
+
+    if age := settings.keep_ended_jobs_for:
+        threading.Thread(target=sweep, args=(age,), name="expire", daemon=True).start()

@@ -1,0 +1,70 @@
+"""The files, beside the exit status of a tree in a container, that say what becomes of that container after
+the tree's end. See "Rollbacks" in docs/internals/standby.md.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
+from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_name, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import pid_of, process_key
+from cw_snapshot.snapshot.kernel import procfs
+
+_ORDER, _STAYED, _LEFT = "rollback.json", "stayed", "left"
+_REPLAY = "replay.json"
+
+
+def order_rollback(record: JobRecord, order: RollbackOrder) -> None:
+    """Note that a tree's end is no failure of the job, and that the tree is to be restored."""
+    write_json(Path(record.status).with_name(_ORDER), order, durable=False)
+
+
+def rollback_order(record: JobRecord) -> RollbackOrder | None:
+    """Return what was declared for a tree's rollback; None if none is due."""
+    order: RollbackOrder | None = read_json(Path(record.status).with_name(_ORDER))
+    return {} if order is None and has_stayed(record) else order
+
+
+def mark_stayed(record: JobRecord) -> None:
+    """Note that a tree has ended, and that its standby waits for it to be restored."""
+    Path(record.status).with_name(_STAYED).touch()
+
+
+def mark_left(record: JobRecord) -> None:
+    """Note that a tree has ended here only because it has migrated. This outlasts its standby."""
+    Path(record.status).with_name(_LEFT).touch()
+
+
+def has_left(record: JobRecord) -> bool:
+    return Path(record.status).with_name(_LEFT).exists()
+
+
+def rescues_folder(state_dir: Path, job: str) -> Path:
+    """Return where a node keeps what same-step recoveries have rescued of a job."""
+    return state_dir / "same-step" / check_name("job id", job)
+
+
+def save_replay_outcome(state_dir: Path, job: str, report: Mapping[str, Any] | None) -> None:
+    """Keep the report of a replay that this process has led, for `recover`; None while it leads it."""
+    leader = process_key(os.getpid(), procfs.read_stat(os.getpid()).starttime)
+    folder = make_private_dir(tree_store(state_dir, 0).folder(job))
+    write_json(folder / _REPLAY, {"leader": leader, "report": report}, durable=False)
+
+
+def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
+    """Return what :func:`save_replay_outcome` has kept, or a report that says why there is nothing."""
+    if (saved := read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)) is None:
+        return {"reason": "the standby of rank 0 has led no replay"}
+    if saved["report"] is None and not pid_of(saved["leader"]):
+        return {"reason": "the agent of rank 0 has ended before the replay was proven; see the job's log"}
+    report: dict[str, Any] | None = saved["report"]
+    return report
+
+
+def has_stayed(record: JobRecord) -> bool:
+    return Path(record.status).with_name(_STAYED).exists()

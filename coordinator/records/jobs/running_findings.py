@@ -1,0 +1,92 @@
+"""The findings of the checks of a running tree (docs/internals/job-checks.md): keeping them beside its exit
+status, and sending them to other machines.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.start_findings import from_record
+from cw_snapshot.snapshot.findings import Finding, merge_similar
+from cw_snapshot.snapshot.preflight.running import CheckHistory
+
+_FILE = "findings.json"
+_AGENTS_FILE = "agent-findings.json"
+_DAMAGE = (StateDamagedError, AttributeError, KeyError, TypeError, ValueError)
+
+
+def read_history(record: JobRecord) -> CheckHistory:
+    """Return what the checks of a tree have found. A damaged file counts as none: it must not hide the job,
+    and the next checks replace it.
+    """
+    with suppress(*_DAMAGE):
+        if kept := read_json(Path(record.status).with_name(_FILE)):
+            return CheckHistory(tuple(from_record(kept["shown"])), tuple(from_record(kept["last"])))
+    return CheckHistory()
+
+
+def write_history(record: JobRecord, history: CheckHistory) -> None:
+    """Keep what the checks of a tree have found. It is not synced: a crash of the node ends the tree."""
+    document = {"version": 1, "shown": to_json(history.shown), "last": to_json(history.last)}
+    write_json(Path(record.status).with_name(_FILE), document, durable=False)
+
+
+def add(record: JobRecord, finding: Finding) -> None:
+    """Keep a finding that the agent has made, and that no check of the tree would repeat."""
+    kept = [*(one for one in _added(record) if one != finding), finding]
+    write_json(Path(record.status).with_name(_AGENTS_FILE), to_json(kept), durable=False)
+
+
+def _added(record: JobRecord) -> list[Finding]:
+    with suppress(*_DAMAGE):
+        return from_record(read_json(Path(record.status).with_name(_AGENTS_FILE)) or ())
+    return []
+
+
+def of_tree(record: JobRecord) -> list[Finding]:
+    """Return the findings to show for a running tree of this node."""
+    return [*read_history(record).shown, *_added(record)]
+
+
+def to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
+    return [one.to_json() for one in findings]
+
+
+def to_wire(record: JobRecord) -> str:
+    """Return the findings of a running tree for the field `findings` of its agent's `JobFacts`."""
+    found = of_tree(record)
+    return json.dumps(to_json(found)) if found else ""
+
+
+def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
+    """Return the findings of all trees of a job, with those merged that several nodes have.
+
+    :param nodes: the node of each tree.
+    :param answers: what :func:`to_wire` has returned for each tree whose node answers.
+    """
+    found: list[Finding] = []
+    for tree, text in sorted(answers.items()):
+        with suppress(*_DAMAGE):
+            found += from_record(json.loads(text or "[]"), nodes[tree])
+    return sorted(merge_similar(found), key=lambda one: -one.severity)
+
+
+def since_start(found: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> list[Finding]:
+    """Return the findings without those that the job's start has already made, to show each only once."""
+    known = {(one.get("code"), one.get("what")) for one in at_start}
+    return [one for one in found if (one.code, one.what) not in known]
+
+
+def refusal_codes(found: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
+    """Return the codes of all that is known to refuse a job's takes. A damaged record raises nothing: the
+    policy runner must still try to take its job.
+    """
+    every = [*to_json(found), *(one for one in at_start if isinstance(one, Mapping))]
+    codes = {str(one.get("code")) for one in every if one.get("severity") == "refusal"}
+    return tuple(sorted(filter(str.isascii, codes)))

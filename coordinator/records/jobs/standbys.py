@@ -1,0 +1,290 @@
+"""A node's records of the containers whose standby waits for a job to be started or restored in them. See
+docs/internals/standby.md.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import ARRIVING, JobRecord, check_name
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.kernel import procfs
+
+SAVED = "saved"
+"""The name of the marker file that says that `take --stop` has ended a container's job. It lies beside the
+file with the job's exit status.
+"""
+_ARRIVED = "arrived"
+_REPLACED = "replaced.json"
+
+
+def process_key(pid: int, starttime: int) -> str:
+    """Return PID-STARTTIME, which identifies one process within this boot."""
+    return f"{pid}-{starttime}"
+
+
+def builds_registry(state_dir: Path) -> Path:
+    """Return the folder, in the state directory, in which agents record two things: the host folders with
+    cw-standby and our GPU libraries that containers mount, and which versions of those libraries containers
+    still use.
+    """
+    return state_dir / "standbys" / "builds"
+
+
+def mark_saved(record: JobRecord) -> None:
+    """Note that `take --stop` is about to kill a job after its snapshot. The container's standby then exits
+    with status 75, which tells Kubernetes that the job was saved and has not failed.
+    """
+    if record.standby:
+        with suppress(OSError):  # a full disk only costs the exit status
+            Path(record.status).with_name(SAVED).touch()
+
+
+def mark_replaced(record: JobRecord, successor: str) -> None:
+    """Note that a tree is about to be killed, because its job has gone on on the node `successor`."""
+    write_json(Path(record.status).with_name(_REPLACED), successor, durable=False)
+
+
+def replaced_by(record: JobRecord) -> str:
+    """Return the node that :func:`mark_replaced` has noted for a tree, or ""."""
+    return str(read_json(Path(record.status).with_name(_REPLACED)) or "")
+
+
+def mark_arriving(folder: Path, incarnation: int) -> None:
+    """Note, in an incarnation's folder, that a migration is rebuilding the tree and may yet be aborted. Call
+    it before the tree's record is saved. Until :func:`mark_arrived`, the standby goes on waiting.
+
+    :param incarnation: the job's. The folder has a higher number if the tree has been on this node before.
+    """
+    write_json(folder / ARRIVING, incarnation, durable=False)
+
+
+def job_incarnation(record: JobRecord) -> int:
+    """Return the incarnation of the job to which a tree in a container belongs."""
+    marks = (read_json(Path(record.status).with_name(name)) for name in (ARRIVING, _ARRIVED))
+    return next((int(number) for number in marks if number is not None), record.incarnation)
+
+
+def mark_arrived(record: JobRecord) -> None:
+    """Note that the migration that has brought this tree is committed. May be repeated."""
+    with suppress(FileNotFoundError):
+        Path(record.status).with_name(ARRIVING).rename(Path(record.status).with_name(_ARRIVED))
+
+
+def has_migrated(record: JobRecord) -> bool:
+    """Return whether a migration has brought this tree into its container."""
+    return Path(record.status).with_name(_ARRIVED).exists()
+
+
+def is_arriving(record: JobRecord) -> bool:
+    return Path(record.status).with_name(ARRIVING).exists()
+
+
+def container_log(folder: Path) -> Path:
+    """Write a placeholder `output.log` for a job in a container, and return its path. Its one line tells the
+    reader that the job's output is in the container's own log.
+    """
+    path = folder / "output.log"
+    path.write_text(
+        "This job's output is in its container's log: `kubectl logs`, `podman logs`, or srun's.\n"
+    )
+    return path
+
+
+@dataclass(frozen=True, slots=True)
+class TargetContainer:
+    """A container into which one tree is to be restored."""
+
+    placeholder: Placeholder
+    owner: str
+    interfaces: dict[str, list[str]] | None
+    """The container's IP addresses, by network interface name; None if it uses its node's network
+    namespace.
+    """
+    labels: dict[str, str] = field(default_factory=dict)
+    ends: float | None = None
+    """When the Slurm allocation that the container runs in ends, in seconds since 1970; None if that is
+    unknown.
+    """
+
+    @property
+    def key(self) -> str:
+        return process_key(self.placeholder.pid, self.placeholder.starttime)
+
+
+@dataclass(frozen=True, slots=True)
+class Standby:
+    """A container's cw-standby that waits to run one tree of a job: number `tree`, out of `trees` in all.
+    With a number beyond those it is a spare, for any tree.
+    """
+
+    job: str
+    tree: int
+    trees: int
+    node: str
+    target: TargetContainer
+    findings: list[dict[str, Any]] = field(default_factory=list)
+    """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
+    connects_early: bool = False
+    """Whether the standby's agent is new enough to set NCCL_RUNTIME_CONNECT=0 for the job, which makes NCCL
+    connect ranks at start-up instead of at first use. Ranks that differ in this variable hang, so it is set
+    only if all of the job's agents can set it.
+    """
+    deciding: bool = True
+    """For a standby of tree 0: whether it is trying to start or restore the job right now. Older agents
+    announce it only then.
+    """
+    has_seen_job: bool = False
+    """For a spare: whether the job has run while it waited, so that a missing tree is lost and not late."""
+    same_step: bool | None = None
+    """Whether it was given `--same-step`. None if it can't have the hook: it lacks `--stay`, or its agent is
+    too old.
+    """
+
+    @property
+    def spare(self) -> bool:
+        return self.tree >= self.trees
+
+    def other_slurm_job(self, own: str) -> str:
+        """Return the standby's Slurm job if it is not `own`; empty if it is, or if either is none."""
+        other = self.target.labels.get(JOB_LABEL, own)
+        return other if own and other != own else ""
+
+    @classmethod
+    def from_json(cls, document: Mapping[str, Any]) -> Standby:
+        target = {**document["target"], "placeholder": Placeholder(**document["target"]["placeholder"])}
+        findings = document.get("findings", [])  # older agents look for none
+        early = document.get("connects_early", False)
+        return cls(
+            document["job"],
+            document["tree"],
+            document["trees"],
+            document["node"],
+            TargetContainer(**target),
+            findings,
+            early,
+            document.get("deciding", True),
+            document.get("has_seen_job", False),
+            document.get("same_step"),
+        )
+
+
+class StandbyRegistry:
+    """The files that record which job each container on this node asks for, and which standbys are waiting.
+    Each file is named after a process, by pid and start time, and no longer counts once that process has
+    exited.
+    """
+
+    def __init__(self, state_dir: Path) -> None:
+        self._folder = state_dir / "standbys" / procfs.boot_id()
+
+    def bind(self, init: int, job: str) -> str:
+        """Record that a container belongs to `job`, unless it has asked for another job before. Return the id
+        of the job that it belongs to.
+
+        :param init: the pid of the container's first process, which identifies the container.
+        """
+        for old in make_private_dir(self._folder).glob("[0-9]*"):
+            if not _process_alive(old):
+                old.unlink(missing_ok=True)
+        path = self._path(init, "job")
+        with suppress(FileExistsError):
+            path.symlink_to(job)  # atomic, with its content
+        return str(path.readlink())
+
+    @contextmanager
+    def announced(self, standby: Standby) -> Iterator[None]:
+        """List a standby as waiting within this context, so that the job's other standbys and migrations can
+        find it. Inside another such context, it replaces that announcement for the time.
+        """
+        path = self._path(os.getpid(), "json")
+        outer = read_json(path)
+        self.announce(standby)
+        try:
+            yield
+        finally:
+            if outer is None:
+                path.unlink()
+            else:
+                write_json(path, outer, durable=False)
+
+    def announce(self, standby: Standby) -> None:
+        """Change what :meth:`announced` lists for this process."""
+        write_json(self._path(os.getpid(), "json"), asdict(standby), durable=False)
+
+    def waiting(self, job: str) -> list[Standby]:
+        found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
+        return [Standby.from_json(document) for document in found if document and document["job"] == job]
+
+    @contextmanager
+    def rescuing(self, job: str) -> Iterator[None]:
+        """Note, within this context, that this process rescues a job's survivors. `recover` waits so long."""
+        write_json(path := self._path(os.getpid(), "rescue"), job, durable=False)
+        try:
+            yield
+        finally:
+            path.unlink()
+
+    def is_rescuing(self, job: str) -> bool:
+        return any(read_json(one) == job for one in self._folder.glob("[0-9]*.rescue") if _process_alive(one))
+
+    def answer(self, key: str, answer: Mapping[str, Any]) -> None:
+        """Write the file that tells a waiting standby to start its tree from the beginning, or why its job
+        won't run. The node with the job's tree 0 makes that decision for all of the job's standbys.
+        """
+        write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
+
+    def pop_answer(self, key: str) -> dict[str, Any] | None:
+        path = self._folder / f"{key}.answer"
+        answer: dict[str, Any] | None = read_json(path)
+        if answer is not None:
+            path.unlink()
+        return answer
+
+    def mark_moved(self, key: str, node: str) -> None:
+        """Note that a standby's tree has migrated to `node`, before the copy here is killed. The standby then
+        exits with 0. The note outlasts the tree's record, which a move back to this node replaces.
+        """
+        if key:
+            with suppress(OSError):  # a full disk only costs the exit status
+                write_json(self._folder / f"{check_name('standby', key)}.moved", node, durable=False)
+
+    def moved_to(self, key: str) -> str | None:
+        node: str | None = read_json(self._folder / f"{key}.moved")
+        return node
+
+    def mark_staying(self, key: str, trees: int) -> None:
+        """Note that a standby has `--stay`, and its `--nnodes`."""
+        write_json(self._folder / f"{key}.stay", trees, durable=False)
+
+    def stays_with(self, key: str) -> int:
+        """Return the `--nnodes` of a living standby that has `--stay`; 0 for any other."""
+        return (pid_of(key) and read_json(self._folder / f"{key}.stay")) or 0
+
+    def remember_hosts(self, key: str, nodes: Sequence[str]) -> None:
+        """Keep the nodes on which a waiting standby has last seen its job. They outlast the agent."""
+        write_json(self._folder / f"{key}.hosts", list(nodes), durable=False)
+
+    def hosts(self, key: str) -> list[str]:
+        return read_json(self._folder / f"{key}.hosts") or []
+
+    def _path(self, pid: int, kind: str) -> Path:
+        return self._folder / f"{process_key(pid, procfs.read_stat(pid).starttime)}.{kind}"
+
+
+def _process_alive(path: Path) -> bool:
+    return pid_of(path.stem) is not None
+
+
+def pid_of(key: str) -> int | None:
+    """Return the pid in a string PID-STARTTIME if that process is still running, or else None."""
+    pid, starttime = map(int, key.split("-"))
+    return pid if process_alive(pid, starttime, procfs.boot_id()) else None

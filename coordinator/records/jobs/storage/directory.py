@@ -1,0 +1,96 @@
+"""Records of jobs on several nodes in the state directory, in the files that every release reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs.index import backfill
+from cw_snapshot.coordinator.records.jobs.index.entries import JobIndex
+from cw_snapshot.coordinator.records.jobs.storage.documents import (
+    FOLDER,
+    DocumentChange,
+    DocumentKind,
+    HoldKind,
+    JobDocuments,
+)
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.interface import Document, StoreConflictError
+
+_SUFFIXES = {"record": "json", "migration": "move"}
+
+
+class DirectoryJobDocuments(JobDocuments):
+    """A job has the files `JOB.json` and `JOB.move`, and a lock file for each kind of hold."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._store, self._folder = DirectoryStore(state_dir), state_dir / FOLDER
+        self._index = JobIndex(state_dir, FOLDER, durable=True)
+        self._own_change = partial(backfill.indexed_change, self._index, self._folder)
+
+    def get(self, job: str, kind: DocumentKind) -> Document | None:
+        found = self._store.get(_key(job, kind))
+        return found.document if found else None
+
+    def place(self, job: str, kind: DocumentKind) -> str:
+        return str(self._store.path(_key(job, kind)))
+
+    def update(self, job: str, kind: DocumentKind, change: DocumentChange) -> None:
+        while True:
+            found = self._store.get(key := _key(job, kind))
+            old = found.document if found else None
+            if (new := change(old)) is old:
+                return
+            with suppress(StoreConflictError), ExitStack() as around:
+                if kind == "record" and new and not new.get("stopped"):
+                    around.enter_context(self._index.adding(job))
+                with self._own_change():
+                    self._store.put(key, new, found.version if found else None)
+                return
+
+    def forget(self, job: str) -> None:
+        for suffix in ("move", "json", "returning", "lock"):
+            (self._folder / f"{job}.{suffix}").unlink(missing_ok=True)
+
+    def changed_at(self, job: str) -> float:
+        return self._store.path(_key(job, "record")).stat().st_mtime
+
+    def names(self) -> list[str]:
+        return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
+
+    @contextmanager
+    def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
+        with ExitStack() as held:
+            with self._own_change():
+                held.enter_context(self._store.hold(f"{FOLDER}/{job}.{kind}"))
+            yield
+
+    def is_held(self, job: str, kind: HoldKind) -> bool:
+        return bool(lock_is_held(self._folder / f"{job}.{kind}"))
+
+    def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
+        found, stamp, now = set[str](), self._index.stamp, backfill.modification_time(self._folder)
+        if now is not None and now != stamp:  # an older release may have written records
+            since = stamp if stamp is not None and stamp < now else None
+            written = partial(backfill.change_times, self._folder, ".json", since)
+            found = backfill.backfill_index(self._index, now, written, has_ended)
+        return found | self.listed()
+
+    def listed(self) -> set[str]:
+        return set(self._index.entries())
+
+    def recent(self) -> set[str]:
+        return self._index.recent()
+
+    def list_again(self, jobs: Iterable[str]) -> None:
+        self._index.add_missing(jobs)
+
+    def unlist(self, job: str, is_over: Callable[[], bool]) -> None:
+        self._index.drop(job, self._index.entries().get(job, ()), is_over)
+
+
+def _key(job: str, kind: DocumentKind) -> str:
+    return f"{FOLDER}/{job}.{_SUFFIXES[kind]}"

@@ -1,0 +1,139 @@
+"""Reading and replacing jobs' entries in a shared store, with their parts and their local copies."""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.jobs.storage.documents import FOLDER
+from cw_snapshot.coordinator.records.jobs.storage.last_read import LastReadCopies
+from cw_snapshot.coordinator.records.jobs.storage.packing import JobEntry, PackedEntry, pack, unpack
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    StoreConflictError,
+)
+
+_RETRY_SECONDS = 5.0
+"""For how long after a failed call the store is not asked again. A command makes many calls, and each would
+take seconds to fail.
+"""
+_NOTHING = PackedEntry()
+
+
+class JobEntries:
+    """The entries of all jobs in one store. The threads of a process share one object."""
+
+    def __init__(self, store: ClusterStore, state_dir: Path) -> None:
+        self.store, self.copies = store, LastReadCopies(state_dir, store.name)
+        self._newest: dict[str, PackedEntry] = {}
+        """The last entry seen of each running job, so that its parts are read and decompressed once."""
+        self._failure: tuple[float, ClusterStoreUnreachableError] | None = None
+
+    @contextmanager
+    def reaching(self) -> Iterator[ClusterStore]:
+        """Wrap calls to the store; fail at once if one has just failed."""
+        if error := self._recent_failure():
+            raise copy.copy(error)
+        try:
+            yield self.store
+        except ClusterStoreUnreachableError as error:
+            if not self._recent_failure():
+                self._failure = time.monotonic(), copy.copy(error)
+            raise
+
+    def _recent_failure(self) -> ClusterStoreUnreachableError | None:
+        failure = self._failure
+        return failure[1] if failure and time.monotonic() < failure[0] + _RETRY_SECONDS else None
+
+    def place(self, job: str) -> str:
+        return f"{_key(job)} in {self.store.name}"
+
+    def read(self, job: str) -> JobEntry:
+        """Return a job's entry from the store; an empty one if it has none."""
+        with self.reaching():
+            return self._read(job)[0].entry
+
+    def last_read(self, job: str) -> JobEntry | None:
+        """Return this machine's copy of a job's entry, or else this process's."""
+        found = self.copies.load(job, self._newest.get(job, _NOTHING)) or self._newest.get(job)
+        return found.entry if found else None
+
+    def keep_only(self, jobs: Collection[str]) -> None:
+        """Drop the copies of all other jobs."""
+        self.copies.keep_only(jobs)
+        for job in set(self._newest).difference(jobs):
+            self._newest.pop(job, None)
+
+    def update(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
+        """Replace a job's entry by what `change` makes of it: the same object for no write, None to delete.
+
+        New parts are written first. Unnamed parts are listed before the entry is replaced and deleted after
+        it, so that a writer who has just added one can no longer name it: its version is outdated.
+        """
+        with self.reaching() as store:
+            while True:
+                old, version = self._read(job)
+                if (entry := change(old.entry)) is old.entry or (entry is None and version is None):
+                    return
+                new = pack(entry, old) if entry else _NOTHING
+                tidy = entry is None or new.parts.keys() != old.parts.keys()
+                stored = store.list(_parts_folder(job)) if tidy else {}
+                for name in new.parts.keys() - old.parts.keys():
+                    with suppress(StoreConflictError):  # only our own write can have this name
+                        store.put(_part_key(job, name), {"zstd": new.parts[name]}, None)
+                with suppress(StoreConflictError):
+                    store.put(_key(job), new.document or None, version)
+                    break
+        self._remember(job, new)
+        with suppress(ClusterStoreUnreachableError), self.reaching() as store:
+            for key in stored.keys() - {_part_key(job, name) for name in new.parts}:
+                with suppress(StoreConflictError):
+                    store.put(key, None, stored[key].version)
+
+    def _read(self, job: str) -> tuple[PackedEntry, str | None]:
+        damaged = None
+        while found := self.store.get(_key(job)):
+            before = self._newest.get(job, _NOTHING)
+            try:
+                packed = unpack(found.document, partial(self._read_part, job), before)
+            except ValueError as error:
+                if found.version == damaged:
+                    raise StateDamagedError(path=self.place(job), why=str(error)) from error
+                damaged = found.version  # or a writer has just replaced the entry, and deleted its parts
+            else:
+                self._remember(job, packed)
+                return packed, found.version
+        self._remember(job, _NOTHING)
+        return _NOTHING, None
+
+    def _read_part(self, job: str, name: str) -> str:
+        if (found := self.store.get(_part_key(job, name))) is None:
+            raise ValueError(f"its part {name} is missing")
+        return str(found.document["zstd"])
+
+    def _remember(self, job: str, packed: PackedEntry) -> None:
+        before = self._newest.get(job)
+        if packed.document:
+            self._newest[job] = packed
+        else:
+            self._newest.pop(job, None)
+        if before is None or before.document != packed.document or not self.copies.has(job):
+            self.copies.save(job, packed)
+
+
+def _key(job: str) -> str:
+    return f"{FOLDER}/{job}.json"
+
+
+def _parts_folder(job: str) -> str:
+    return f"job-parts/{job}.parts"
+
+
+def _part_key(job: str, name: str) -> str:
+    return f"{_parts_folder(job)}/{name}.json"

@@ -1,0 +1,122 @@
+"""The form in which a shared store keeps a job: one small document, and compressed parts for large fields.
+
+A store takes 1 MB for a value, and a large job gains half of that in former addresses with each restore. A
+part never changes. Its name is its digest and a random suffix, so that a name which the document has dropped
+never returns, and the part can be deleted without a lock.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Any
+
+from cw_snapshot.coordinator.records.jobs.storage.documents import DocumentKind
+from cw_snapshot.coordinator.records.store.interface import Document
+
+SCHEMA = "cw-snapshot/cluster-job/1"
+_KINDS: tuple[DocumentKind, ...] = ("record", "migration")
+_LARGEST_FIELD = 32 << 10
+"""The most bytes of JSON that a field may have and stay in the document."""
+_PART_BYTES = 512 << 10
+"""Compressed bytes in a part. In base64 they take a third more."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobEntry:
+    """All that a shared store knows of a job. It is one value, so that every write can be fenced."""
+
+    documents: Mapping[DocumentKind, Document] = field(default_factory=dict)
+    epoch: int = 0
+    """Raised by each process that gets a hold on the job."""
+    holders: Mapping[str, str] = field(default_factory=dict)
+    """By kind of hold, a random token of the process that has got it last."""
+    changed: float = 0
+    """When the record was last written, in seconds since 1970."""
+
+
+@dataclass(frozen=True, slots=True)
+class PackedEntry:
+    """A job's entry together with its stored form."""
+
+    entry: JobEntry = field(default_factory=JobEntry)
+    document: Document = field(default_factory=dict)
+    parts: Mapping[str, str] = field(default_factory=dict)
+    """The content of each part that the document names, in base64."""
+
+    def parts_of(self, kind: DocumentKind, name: str) -> list[str]:
+        """Return the names of the parts of one field; none if it is small."""
+        return list(self.document.get("parts", {}).get(kind, {}).get(name, ()))
+
+
+def pack(entry: JobEntry, before: PackedEntry) -> PackedEntry:
+    """Return the stored form of an entry that replaces `before`. Unchanged fields keep their parts."""
+    document: Document = {"schema": SCHEMA, "epoch": entry.epoch, "holders": dict(entry.holders)}
+    document |= {"changed": entry.changed, "parts": {}}
+    parts: dict[str, str] = {}
+    for kind, fields in entry.documents.items():
+        document[kind] = {}
+        for name, value in fields.items():
+            names = before.parts_of(kind, name)
+            if names and ((old := before.entry.documents[kind][name]) is value or old == value):
+                own = {part: before.parts[part] for part in names}
+            elif len(text := json.dumps(value, separators=(",", ":"))) > _LARGEST_FIELD:
+                own = _split(text)
+            else:
+                document[kind][name] = value
+                continue
+            document["parts"].setdefault(kind, {})[name] = list(own)
+            parts |= own
+    return PackedEntry(entry, document, parts)
+
+
+def unpack(document: Document, read_part: Callable[[str], str], before: PackedEntry) -> PackedEntry:
+    """Return the entry that a stored document stands for. Parts that `before` has are not read again.
+
+    :raises ValueError: the document or a part is damaged.
+    """
+    try:
+        if document["schema"] != SCHEMA:
+            raise ValueError(f"its schema is {document['schema']}, not {SCHEMA}")
+        documents = {kind: dict(document[kind]) for kind in _KINDS if kind in document}
+        parts: dict[str, str] = {}
+        for kind, fields in documents.items():
+            for name, names in document["parts"].get(kind, {}).items():
+                own = {part: before.parts.get(part) or read_part(part) for part in names}
+                is_known = own and names == before.parts_of(kind, name)
+                fields[name] = before.entry.documents[kind][name] if is_known else _join(own)
+                parts |= own
+        entry = JobEntry(
+            documents, int(document["epoch"]), dict(document["holders"]), float(document["changed"])
+        )
+    except (KeyError, TypeError, AttributeError, OverflowError) as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error
+    return PackedEntry(entry, document, parts)
+
+
+def _digest(data: bytes) -> str:
+    return blake2b(data, digest_size=16).hexdigest()
+
+
+def _split(text: str) -> dict[str, str]:
+    import zstandard
+
+    data = zstandard.compress(text.encode())
+    pieces = (data[at : at + _PART_BYTES] for at in range(0, len(data), _PART_BYTES))
+    return {f"{_digest(piece)}-{os.urandom(8).hex()}": b64encode(piece).decode() for piece in pieces}
+
+
+def _join(parts: Mapping[str, str]) -> Any:
+    import zstandard
+
+    pieces = {name: b64decode(text) for name, text in parts.items()}
+    if bad := [name for name, piece in pieces.items() if name.partition("-")[0] != _digest(piece)]:
+        raise ValueError(f"its part {bad[0]} is damaged")
+    try:
+        return json.loads(zstandard.decompress(b"".join(pieces.values())))
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from error

@@ -1,0 +1,273 @@
+"""Records of jobs on several nodes in a store that machines share.
+
+A hold there expires, and its holder may wake up afterwards. So whoever gets a hold first writes a token into
+the job's entry and raises its epoch, and each later write checks that the token is still there. The nodes
+check the epoch (coordinator/cluster/fencing.py).
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache
+from pathlib import Path, PurePosixPath
+
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.storage.documents import (
+    FOLDER,
+    DocumentChange,
+    DocumentKind,
+    HoldKind,
+    JobDocuments,
+)
+from cw_snapshot.coordinator.records.jobs.storage.entries import JobEntries
+from cw_snapshot.coordinator.records.jobs.storage.packing import JobEntry
+from cw_snapshot.coordinator.records.leader import require_term
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    HoldLostError,
+    StoreConflictError,
+)
+from cw_snapshot.errors import CwError
+
+_INDEX = "active-jobs"
+REBUILT_MARKS = "rebuilt-jobs"
+"""The folder in which `cluster import` marks the records that it has rebuilt."""
+_SWEEP = "job-expiry.json"
+_HOLDS: tuple[HoldKind, ...] = ("returning", "lock")
+_entries_of = cache(JobEntries)
+
+
+class SharedJobDocuments(JobDocuments):
+    """A job is one entry. Writes are fenced by the holds that this object has got."""
+
+    shared = True
+
+    def __init__(self, store: ClusterStore, state_dir: Path) -> None:
+        self._entries = _entries_of(store, state_dir)
+        self._tokens: dict[tuple[str, HoldKind], str] = {}
+        self._epochs: dict[str, int] = {}
+        self._outages: dict[str, ClusterStoreUnreachableError] = {}
+
+    def _read(self, job: str) -> JobEntry:
+        try:
+            entry = self._entries.read(job)
+        except ClusterStoreUnreachableError as error:
+            if (copy := self._entries.last_read(job)) is None:
+                raise
+            self._outages[job] = error
+            return copy
+        self._outages.pop(job, None)
+        return entry
+
+    def _write(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
+        def fenced(entry: JobEntry) -> JobEntry | None:
+            for kind in _HOLDS:
+                if (token := self._tokens.get((job, kind))) and entry.holders.get(kind) != token:
+                    raise HoldLostError(key=_hold_key(job, kind))
+            return change(entry)
+
+        self._entries.update(job, fenced)
+
+    def get(self, job: str, kind: DocumentKind) -> Document | None:
+        found = self._read(job).documents.get(kind)
+        if kind == "migration" and found and not found.get("verdict"):
+            return self._entries.copies.migration(job, found.get("operation")) or found
+        return found
+
+    def place(self, job: str, kind: DocumentKind) -> str:
+        return self._entries.place(job)
+
+    def update(self, job: str, kind: DocumentKind, change: DocumentChange) -> None:
+        """A job is added to the index before its record is written, in case we die, and again afterwards, in
+        case a reader has dropped it in between.
+        """
+        to_list = set[str]()
+
+        def changed(entry: JobEntry) -> JobEntry:
+            if (new := change(old := entry.documents.get(kind))) is old:
+                return entry
+            if kind == "record" and new and not new.get("stopped"):
+                self._list(job)
+                to_list.add(job)
+            documents = {name: one for name, one in {**entry.documents, kind: new}.items() if one}
+            return replace(
+                entry, documents=documents, changed=time.time() if kind == "record" else entry.changed
+            )
+
+        self._write(job, changed)
+        self.list_again(to_list)
+
+    def revise_migration(self, job: str, migration: Document) -> None:
+        """Keep it on this machine, and send it to the store without waiting."""
+
+        def revised(old: Document | None) -> Document | None:
+            is_open = old and old.get("operation") == migration["operation"] and not old.get("verdict")
+            return migration if is_open and old != migration else old
+
+        def send() -> None:
+            with suppress(CwError):  # it is written again with the outcome
+                self.update(job, "migration", revised)
+
+        self._entries.copies.save_migration(job, migration)
+        threading.Thread(target=send, name="migration", daemon=True).start()
+
+    def forget(self, job: str) -> None:
+        self._write(job, lambda entry: replace(entry, documents={}))  # the rest goes with the last hold
+        self.unlist(job, lambda: not self._read(job).documents)
+        with suppress(CwError), self._entries.reaching() as store:
+            store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: None)
+
+    def changed_at(self, job: str) -> float:
+        return self._read(job).changed
+
+    def names(self) -> list[str]:
+        listed = self._listing(FOLDER)
+        if listed is None:
+            return sorted(self._entries.copies.jobs())
+        return sorted(job for job, document in listed.items() if "record" in document)
+
+    def _listing(self, folder: str) -> dict[str, Document] | None:
+        try:
+            with self._entries.reaching() as store:
+                found = store.list(folder)
+        except ClusterStoreUnreachableError as error:
+            self._outages[""] = error
+            return None
+        self._outages.pop("", None)
+        return {PurePosixPath(key).stem: one.document for key, one in found.items()}
+
+    def claim_sweep(self, period: timedelta) -> bool:
+        """Every agent and runner asks, and one in each period is enough."""
+        with suppress(ClusterStoreUnreachableError, StoreConflictError), self._entries.reaching() as store:
+            last = store.get(_SWEEP)
+            if last is None or abs(time.time() - last.document.get("at", 0)) >= period.total_seconds():
+                store.put(_SWEEP, {"at": time.time()}, last.version if last else None)
+                return True
+        return False
+
+    # -- holds --------------------------------------------------------------------------
+
+    @contextmanager
+    def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
+        token = os.urandom(8).hex()
+
+        def taken(entry: JobEntry) -> JobEntry:
+            holders = {**entry.holders, kind: token}
+            # A recovery that has lost its hold must not go on after another command has had the job.
+            is_others = "returning" in holders and kind == "lock" and (job, "returning") not in self._tokens
+            if is_others and not self.is_held(job, "returning"):
+                del holders["returning"]
+            return replace(entry, holders=holders)
+
+        with ExitStack() as held:
+            with self._entries.reaching() as store:
+                held.enter_context(store.hold(_hold_key(job, kind), ""))
+                if not self._tokens:  # a command that has its job finishes, since that may be halfway stopped
+                    require_term(store)
+            self._raise_epoch(job, 0, taken)
+            self._tokens[job, kind] = token
+            held.callback(self._release, job, kind)
+            yield
+
+    def _release(self, job: str, kind: HoldKind) -> None:
+        """Forget a hold. A job that has no record needs no entry either."""
+        token = self._tokens.pop((job, kind))
+
+        def released(entry: JobEntry) -> JobEntry | None:
+            if entry.documents or entry.holders.get(kind) != token:
+                return entry
+            others = {name: one for name, one in entry.holders.items() if name != kind}
+            is_needed = any(name in others and self.is_held(job, name) for name in _HOLDS)
+            return replace(entry, holders=others) if is_needed else None
+
+        if (known := self._entries.last_read(job)) and "record" not in known.documents:
+            with suppress(CwError):
+                self._entries.update(job, released)
+        if not any(name == job for name, _ in list(self._tokens)):
+            self._epochs.pop(job, None)
+
+    @contextmanager
+    def hold_for_take(self, job: str) -> Iterator[None]:
+        with ExitStack() as held:
+            try:
+                held.enter_context(self.hold(job, "lock"))
+            except ClusterStoreUnreachableError:
+                # Each node locks its trees too, which keeps other machines' takes out.
+                held.enter_context(job_lock(self._entries.copies.folder / f"{job}.lock", job))
+            yield
+
+    def is_held(self, job: str, kind: HoldKind) -> bool:
+        with suppress(ClusterStoreUnreachableError), self._entries.reaching() as store:
+            return store.holder(_hold_key(job, kind)) is not None
+        return True
+
+    def epoch(self, job: str) -> int:
+        return self._epochs.get(job, 0)
+
+    def confirm(self, job: str, above: int = 0) -> int:
+        if job in self._epochs:
+            self._raise_epoch(job, above, lambda entry: entry)
+        return self.epoch(job)
+
+    def _raise_epoch(self, job: str, above: int, change: Callable[[JobEntry], JobEntry]) -> None:
+        epoch = 0
+
+        def raised(entry: JobEntry) -> JobEntry:
+            nonlocal epoch
+            # The time keeps it above the epochs of a removed job, and of the time before the store.
+            epoch = max(entry.epoch + 1, above + 1, time.time_ns() // 1_000_000)
+            return replace(change(entry), epoch=epoch)
+
+        self._write(job, raised)
+        self._epochs[job] = epoch
+
+    # -- outages ------------------------------------------------------------------------
+
+    def outage(self, job: str) -> ClusterStoreUnreachableError | None:
+        return self._outages.get(job)
+
+    def recorded_epoch(self, job: str) -> int:
+        return self._read(job).epoch
+
+    # -- the index ----------------------------------------------------------------------
+
+    def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
+        return self.listed()
+
+    def listed(self) -> set[str]:
+        if (listed := self._listing(_INDEX)) is None:
+            return self._entries.copies.jobs()
+        self._entries.keep_only({*listed, *self._epochs})
+        return set(listed)
+
+    def recent(self) -> set[str]:
+        return self.listed()
+
+    def _list(self, job: str) -> None:
+        """Give a job's key in the index a new version, so that a reader who is about to drop it fails."""
+        with self._entries.reaching() as store:
+            store.update(f"{_INDEX}/{job}.json", lambda _: {"write": os.urandom(8).hex()})
+
+    def list_again(self, jobs: Iterable[str]) -> None:
+        with suppress(CwError):
+            for job in jobs:
+                self._list(job)
+
+    def unlist(self, job: str, is_over: Callable[[], bool]) -> None:
+        with suppress(CwError), self._entries.reaching() as store:
+            found = store.get(key := f"{_INDEX}/{job}.json")
+            is_starting = (job, "lock") not in self._tokens and self.is_held(job, "lock")
+            if found and not is_starting and is_over() and not self.outage(job):
+                store.put(key, None, found.version)
+
+
+def _hold_key(job: str, kind: str) -> str:
+    return f"{FOLDER}/{job}.{kind}"

@@ -1,0 +1,109 @@
+"""Stopping a job of this node, and waiting for its end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, JobView, view_of
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
+
+_POLL_SECONDS = 0.05
+_STATUS_SECONDS = 2
+
+
+class JobNotStoppedError(CwError):
+    """Job {job} was killed and has not ended within {seconds:g} s.
+
+    Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
+    """
+
+    code = "job-not-stopped"
+    exit_code = ExitCode.ABORTED
+
+
+def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
+    """Wait up to `limit` for a job to end. Returns its state."""
+    deadline = None if limit is None else time.monotonic() + limit.total_seconds()
+    while (view := store.find(job)).runs:
+        if deadline is not None and time.monotonic() > deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    return view
+
+
+def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
+    """Stop a job: send SIGTERM to its root process, then SIGKILL after `grace`. With no grace, send only
+    SIGKILL.
+
+    The root's exit ends the whole tree. Does nothing to a job that has ended.
+
+    :raises JobNotStoppedError: the job still has not ended.
+    :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
+    """
+    view = store.find(job)
+    view.require_visible()
+    if view.state is not JobState.RUNNING:
+        return view
+    record = view.record
+    if grace:  # or a handler could begin a checkpoint, or exit with 0 as if the job had finished
+        with suppress(ProcessLookupError, procfs.ProcessGoneError):
+            # A standby might take SIGTERM for a notice.
+            os.kill(record.root_pid if record.standby else record.init, signal.SIGTERM)
+        view = wait(store, job, grace)
+    if view.state is JobState.RUNNING:
+        kill_root(record)
+        # Its memory may take long to free, however short the grace was.
+        limit = max(grace, deadlines.STOP_GRACE)
+        view = wait(store, job, limit)
+        if view.state is JobState.RUNNING:
+            raise JobNotStoppedError(job=job, seconds=limit.total_seconds(), evidence=[f"pid {record.init}"])
+    return view
+
+
+def wait_for_remaining_processes(store: JobStore, job: str) -> None:
+    """Wait, for a limited time, until the processes of a job that has ended are gone.
+
+    A job counts as ended when its root process exits. Its other processes keep their ports and connections
+    until the kernel has freed their memory (kernel/exit.c, do_exit), and until then a restore could not bind
+    those ports.
+    """
+    if not store.knows(job) or (view := store.find(job)).state is not JobState.ENDED or view.record.standby:
+        return
+    deadline = time.monotonic() + deadlines.DISCARD.total_seconds()
+    while _has_remaining_processes(view.record) and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+
+
+def _has_remaining_processes(record: JobRecord) -> bool:
+    while process_alive(record.init, record.init_starttime, record.boot, record.space):
+        with suppress(procfs.ProcessGoneError):  # its children are cw-init's now: look again
+            return not all(map(looks_like_shadow, procfs.children(record.init)))
+    return False
+
+
+def kill_root(record: JobRecord) -> None:
+    """Send SIGKILL to the job's root process. cw-init then writes the exit status and kills the other
+    processes.
+    """
+    with suppress(ProcessLookupError, procfs.ProcessGoneError):
+        os.kill(record.root_pid, signal.SIGKILL)
+
+
+def killed_on_purpose(record: JobRecord) -> bool:
+    """Return whether a job whose root process has just died was killed rather than ending by itself: the root
+    died of SIGKILL or SIGTERM, or cw-init has recorded no exit status.
+
+    Waits up to two seconds for cw-init to write that status.
+    """
+    deadline = time.monotonic() + _STATUS_SECONDS
+    while (view := view_of(record)).state is JobState.RUNNING and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+    return view.state is not JobState.ENDED or view.signal in (signal.SIGKILL, signal.SIGTERM)

@@ -1,0 +1,58 @@
+"""Which policy runner leads a cluster, and the check that keeps a former leader from changing anything.
+
+The hold only elects the leader, who may be stopped and wake up after it has expired. So each new leader also
+writes a new term into a document, and the leader's writes and commands check that it is still there.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.errors import CwError, ExitCode
+
+HOLD = "policy/leader"
+KEY = "policy/leader.json"
+TERM = "CW_SNAPSHOT_LEADER_TERM"
+"""The environment variable in which the leader passes its term to the commands that it starts."""
+
+
+class NotLeaderError(CwError):
+    """The policy runner that began this work no longer leads. Nothing was changed.
+
+    Fix: none is needed; the new leader does the work.
+    """
+
+    code = "not-leader"
+    exit_code = ExitCode.REFUSED
+
+
+def current_leader(store: ClusterStore) -> str | None:
+    """Return the machine and pid of the policy runner that leads, or None if none does."""
+    return store.holder(HOLD) if store.shared else None
+
+
+def check_term(store: ClusterStore, term: str) -> None:
+    """Raise NotLeaderError if another term has begun since `term`."""
+    found = store.get(KEY)
+    if found is None or found.document.get("term") != term:
+        raise NotLeaderError
+
+
+def require_term(store: ClusterStore) -> None:
+    """In a command that a leader has started, raise NotLeaderError if that runner no longer leads.
+
+    Call it with a job just held: from then on the job's epoch fences the command.
+    """
+    if (term := os.environ.get(TERM)) and store.shared:
+        check_term(store, term)
+
+
+def require_leader(settings: Settings) -> None:
+    """The same for a command that holds no job. It passes while the store is away."""
+    if TERM in os.environ:
+        with suppress(ClusterStoreUnreachableError):
+            require_term(open_store(settings))

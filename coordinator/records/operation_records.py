@@ -1,0 +1,322 @@
+"""Reading operation records: lookup and status.
+
+Format: docs/internals/operations.md.
+"""
+
+from __future__ import annotations
+
+import platform
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
+from cw_snapshot.coordinator.records.liveness import is_our_pid_namespace, process_alive
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel.procfs import boot_id
+from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
+
+RECORD = "operation.json"
+RECOVERABLE = "recoverable.json"
+PROGRESS = "progress.json"
+"""The name of the file with a running operation's progress. It is written every second and may be lost,
+unlike the operation's record, which is synced to disk at its start and end.
+"""
+
+RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
+_TIME_LENGTH = len("20260131T235959Z")
+_MAX_SUGGESTIONS = 5
+"""How many operations to suggest when the requested one does not exist."""
+_POLL_SECONDS = 0.05
+_RecordReader = Callable[[str], Mapping[str, Any]]
+
+
+class OperationNotFoundError(CwError):
+    """There is no operation {wanted!r}{more}.
+
+    Fix: name one by its id, a unique prefix of it, `latest`, or `latest:JOB`.
+    """
+
+    code = "operation-not-found"
+    exit_code = ExitCode.NOT_FOUND
+    ambiguous = False
+    """Whether several operations match, rather than none."""
+
+
+class JobBeingRestoredError(CwError):
+    """Job {job} is being restored, by {operation}.
+
+    Fix: wait for it, or `cw-snapshot abort {operation}`; without a cluster store, on the machine where its
+    command runs.
+    """
+
+    code = "job-is-restored"
+    exit_code = ExitCode.REFUSED
+
+
+def operations_dir(state_dir: Path) -> Path:
+    """Return the folder that holds one sub-folder for each operation."""
+    return state_dir / "operations"
+
+
+def host() -> str:
+    """Return the name of this machine, as stored in records."""
+    return platform.node() or "unknown"
+
+
+def is_node_part(name: str) -> bool:
+    """Return whether a record is that of one participant (named OPERATION.TREE) rather than of a whole
+    operation.
+    """
+    return "." in name
+
+
+def find_operation(state_dir: Path, wanted: str) -> Path:
+    """Return the folder of the operation that `wanted` names: an id or a unique prefix of one, `latest`, or
+    `latest:JOB[@OWNER]`.
+
+    The record that a participant keeps of its side of an operation matches only if no coordinator's record
+    does.
+
+    :raises OperationNotFoundError: no operation matches, or several do.
+    :raises SeveralOwnersError: several owners have used the job id, and `latest:JOB` does not say which is
+        meant.
+    """
+    kept, parent = [folder.name for folder in operations_by_age(state_dir)], operations_dir(state_dir)
+    return parent / choose_operation(kept, wanted, lambda name: read_record(parent / name))
+
+
+def choose_operation(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> str:
+    """Return the id that `wanted` names among those `kept`, which are oldest first. See
+    :func:`find_operation`.
+    """
+    whole = [name for name in kept if not is_node_part(name)]
+    found = _matching(whole, wanted, record_of) or _matching(kept, wanted, record_of)
+    if len(found) == 1:
+        return found[0]
+    suggestions = found or (whole or kept)[-_MAX_SUGGESTIONS:]
+    more = f", but {len(found)} with that prefix" if found else ""
+    error = OperationNotFoundError(wanted=wanted, more=more, evidence=list(suggestions))
+    error.ambiguous = bool(found)
+    raise error
+
+
+def _matching(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> Sequence[str]:
+    if wanted == "latest":
+        return kept[-1:]
+    if wanted.startswith(LATEST):
+        return _latest(kept, record_of, *parse_latest(wanted))
+    found = [name for name in kept if wanted and name.startswith(wanted)]
+    return [wanted] if wanted in found else found
+
+
+def _latest(kept: Sequence[str], record_of: _RecordReader, job: str, owner: str | None) -> list[str]:
+    """Return the id of a job's newest operation, in a list of at most one.
+
+    If several owners have used the job id and `owner` is None, this raises `SeveralOwnersError`. The
+    exception is a newest operation that is still running: it holds the job's lock, and our error messages
+    tell users to refer to it as `latest:JOB`.
+    """
+    own = [
+        (name, record)
+        for name in kept
+        if (record := record_of(name)).get("job") == job and owner in (None, record.get("owner"))
+    ]
+    # A take of a container that has no job record is root's, whoever owns the container.
+    owners = sorted({str(record.get("owner", ROOT)) for _, record in own} - {ROOT})
+    if len(owners) > 1 and status_of(own[-1][1]) != RUNNING:
+        from cw_snapshot.storage.errors import SeveralOwnersError  # `ps` can do without
+
+        raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
+    return [name for name, _ in own[-1:]]
+
+
+def operations_by_age(state_dir: Path) -> list[Path]:
+    """Return the folders of all operations, oldest first. An ordinary user gets only their own."""
+    folder = operations_dir(state_dir)
+    if not folder.is_dir():
+        return []
+    uid = caller_context.ordinary_uid()
+    seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
+    return sorted(seen, key=age_of)
+
+
+def age_of(folder: Path) -> tuple[str, int]:
+    """Return the key that orders operations: the second in which one began, then its last change."""
+    try:
+        return folder.name[:_TIME_LENGTH], folder.stat().st_mtime_ns
+    except FileNotFoundError:  # it was just deleted
+        return folder.name[:_TIME_LENGTH], 0
+
+
+def read_record(folder: Path) -> dict[str, Any]:
+    """Return the record of an operation, empty when it can't be read."""
+    return _read(folder / RECORD)
+
+
+def read_progress(folder: Path) -> dict[str, Any]:
+    """Return what an operation last wrote to its progress file: its phase, and the bytes that each node has
+    processed. Return {} if there is no such file.
+    """
+    return _read(folder / PROGRESS)
+
+
+def read_recoverable(folder: Path) -> dict[str, Any]:
+    """Return what a take noted when its snapshot became recoverable: the snapshot's id (`snapshot`), the time
+    (`at`), and how many `seconds` the take needed for that. Return {} if the snapshot has not become
+    recoverable.
+    """
+    return _read(folder / RECOVERABLE)
+
+
+def _read(path: Path) -> dict[str, Any]:
+    with suppress(StateDamagedError):
+        document = read_json(path)
+        if isinstance(document, dict):
+            return document
+    return {}
+
+
+def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | None:
+    """Return the record of the take that made a snapshot, if it was made here and is still kept."""
+    return next(
+        (record for folder, record in _takes(state_dir) if snapshot_of(folder, record) == snapshot), None
+    )
+
+
+def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
+    """Return the id of the job's newest snapshot that was taken from this machine, durable or only
+    recoverable. The snapshot may have been deleted since.
+
+    :param since: the job's start time, in UTC and ISO 8601.
+    """
+    own = (
+        snapshot_of(folder, r) for folder, r in _takes(state_dir) if r["job"] == job and r["begun"] >= since
+    )
+    return next(filter(None, own), None)
+
+
+def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
+    """Return the id of the snapshot that a take has made, whether durable or only recoverable; None if it has
+    made none.
+    """
+    return record.get("result", {}).get("snapshot") or read_recoverable(folder).get("snapshot") or None
+
+
+def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the folder and record of each take that was coordinated from this machine, newest first.
+
+    The records that participants keep of their side of a take are left out, since they don't say how the
+    whole take ended.
+    """
+    for folder in reversed(operations_by_age(state_dir)):
+        if not is_node_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
+            yield folder, record
+
+
+def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
+    """Return the id of the snapshot with which `take --stop` ended a job, or None if the job's last take was
+    not of that kind. If that take is still running, wait for it to end.
+
+    :param since: the job's start time, in UTC and ISO 8601. Earlier takes are ignored.
+    """
+    for folder, record in _takes(state_dir):
+        if record["job"] != job or record["begun"] < since:
+            continue
+        while status_of(record) == RUNNING:
+            time.sleep(_POLL_SECONDS)
+            record = read_record(folder)
+        ends_it = record.get("options", {}).get("stop")
+        return record.get("result", {}).get("snapshot") or None if ends_it else None
+    return None
+
+
+def last_durable_seconds(state_dir: Path, job: str) -> float | None:
+    """Return how many seconds the job's last successful take needed to become durable, or None if it has
+    none.
+    """
+    for _, record in _takes(state_dir):
+        if (record["job"], record["outcome"]) == (job, "ok"):
+            return float(record["result"]["durable_seconds"])
+    return None
+
+
+def status_of(record: Mapping[str, Any]) -> str:
+    """Return an operation's status: its outcome, `running`, `died` if its command exited without recording
+    one, or `elsewhere` if the command runs or ran on another machine or in another container.
+    """
+    if "standing" in record:  # from the cluster's store
+        return str(record["standing"])
+    if record.get("outcome") != RUNNING:
+        return str(record.get("outcome", "unknown"))
+    command = record.get("command")
+    if command and process_alive(**command):
+        return RUNNING
+    if command and command["boot"] == boot_id() and command.get("space"):
+        # This machine, under whatever name: the nodes of a lab have their own.
+        return DIED if is_our_pid_namespace(command["space"]) else ELSEWHERE
+    there = record.get("who", {}).get("host")
+    return ELSEWHERE if there and there != host() else DIED
+
+
+def running_restore(state_dir: Path, job: str) -> str | None:
+    """Return the id of the operation that is restoring a job here now, or None."""
+    for folder in operations_by_age(state_dir):
+        if "-restore-" in folder.name and not is_node_part(folder.name):
+            record = read_record(folder)
+            if record.get("job") == job and status_of(record) == RUNNING:
+                return folder.name
+    return None
+
+
+def summary(folder: Path) -> dict[str, Any]:
+    """Return an operation as `status --json` reports it: the record without its result, plus its progress."""
+    record = read_record(folder)
+    status = status_of(record)
+    at = read_progress(folder)
+    shown = {key: value for key, value in record.items() if key not in ("schema", "settings", "result")}
+    return {
+        "id": folder.name,
+        "kind": "unknown",
+        "job": "",
+        "nodes": [],
+        "who": {},
+        "begun": "",
+        "ended": None,
+        "exit_code": None,
+        "message": None,
+        **shown,
+        "standing": status,
+        "phase": record.get("phase") or at.get("phase", ""),
+        "phase_begun": at.get("phase_begun") if status in (RUNNING, ELSEWHERE) else None,
+        "recoverable": read_recoverable(folder) or None,
+        "progress": at.get("nodes", {}),
+        "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,
+        **_figures(record.get("kind"), record.get("result", {}), record.get("waited_seconds")),
+    }
+
+
+def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> dict[str, Any]:
+    """Return the few fields of an operation's result that lists of operations show.
+
+    :param waited: for how many seconds a policy had seen the job down when a recovery began.
+    """
+    found: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
+    found["pause_seconds"] = result.get("pause_seconds")
+    if kind in ("migrate", "recover"):
+        found["moves"] = {t["from"]: t["to"] for t in result.get("trees", ()) if t["from"] != t["to"]}
+    if kind == "migrate":
+        found["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
+    if result.get("recovered"):
+        outage = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
+        if waited and result.get("death_timed_by") != "lease":  # survivors may have logged all the while
+            phases = result["phase_seconds"]
+            outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
+        copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
+        skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
+        found["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied}
+    return found

@@ -1,0 +1,307 @@
+"""Aborting a running operation, or waiting for its end. An abort signals the command that leads the
+operation, and that command resumes the job. One on another machine is asked through the cluster's store.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.signals import recovery_signals
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.records.operation_records import (
+    DIED,
+    ELSEWHERE,
+    RUNNING,
+    OperationNotFoundError,
+    is_node_part,
+    operations_by_age,
+    read_progress,
+    read_record,
+    status_of,
+)
+from cw_snapshot.coordinator.records.operations.lookup import RemoteOperation
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.errors import CwError, ExitCode
+
+_POLL = timedelta(milliseconds=200)
+_STORE_POLL = timedelta(milliseconds=500)
+_SILENCE = timedelta(seconds=15)
+"""The longest time for which the cluster's store shows a dead command as alive, plus that until a living one
+notices a request or holds its key again.
+"""
+_EXIT_TIMEOUT = timedelta(seconds=5)
+"""How long to wait for a coordinator's process to exit after its operation has ended. There is a limit
+because a program that uses our Python API keeps running afterwards.
+"""
+
+
+class OperationEndedError(CwError):
+    """Operation {operation} has ended already: {outcome}.
+
+    Fix: there is nothing to abort; `cw-snapshot status --all` lists all operations.
+    """
+
+    code = "operation-ended"
+    exit_code = ExitCode.REFUSED
+
+
+class AbortedTooLateError(CwError):
+    """It is too late to abort operation {operation}: it has succeeded.
+
+    Fix: you can undo it: `cw-snapshot rm` deletes a snapshot, `cw-snapshot stop` ends a job.
+    """
+
+    code = "aborted-too-late"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationElsewhereError(CwError):
+    """Operation {operation} started on {host} and is visible only there.
+
+    Fix: run this command on {host}.
+    """
+
+    code = "operation-elsewhere"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationPartError(CwError):
+    """{operation} is one node's part of operation {whole}, which another process coordinates.
+
+    Fix: name {whole}, on the machine where its command runs.
+    """
+
+    code = "operation-part"
+    exit_code = ExitCode.REFUSED
+
+
+class OperationDiedError(CwError):
+    """The command of operation {operation} died without recording an outcome{phase}. {state}
+
+    Fix: `cw-snapshot doctor` shows leftovers on this machine, and `doctor --fix` cleans them up. An agent
+    does the same when it starts.
+    """
+
+    code = "operation-died"
+    exit_code = ExitCode.ABORTED
+
+
+class OperationSilentError(CwError):
+    """The command of operation {operation} on {host} has died, or is stopped or cut off from the cluster's
+    store{phase}.
+
+    Fix: `cw-snapshot ps` shows whether the job runs. `cw-snapshot status` on {host} shows the outcome, if
+    there is one.
+    """
+
+    code = "operation-silent"
+    exit_code = ExitCode.ABORTED
+
+
+_STATE = {
+    "take": "Guards and agents resume its job. There is no snapshot, unless `list` shows it.",
+    "restore": "Guards and agents kill what it started, unless the whole job had resumed: check `ps`.",
+    "migrate": "Its job resumes on the old nodes or on the new ones: `ps` shows which.",
+}
+
+
+def describe_outcome(record: dict[str, Any]) -> str:
+    """Return the outcome of a finished operation, as readable text."""
+    if record["outcome"] == "ok":
+        return "it succeeded"
+    return f"{record['outcome']}, exit code {record.get('exit_code', '?')}"
+
+
+@contextmanager
+def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
+    """Yield a pidfd of the process that coordinates an operation, and True. If the operation has ended, yield
+    -1 and False.
+
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: that process is on another
+        machine, the folder is only a participant's record, or the process died without recording an outcome.
+    """
+    record = read_record(folder)
+    if is_node_part(folder.name):
+        raise OperationPartError(operation=folder.name, whole=folder.name.partition(".")[0])
+    fd = -1
+    if status_of(record) == RUNNING:
+        command = record["command"]
+        try:
+            fd = os.pidfd_open(command["pid"])
+        except ProcessLookupError:
+            fd = -1
+        # Open the pidfd before checking, so that it refers to the process we check.
+        if fd >= 0 and not process_alive(**command):
+            os.close(fd)
+            fd = -1
+    try:
+        if fd < 0:
+            _final_record(folder)
+        yield fd, fd >= 0
+    finally:
+        if fd >= 0:
+            os.close(fd)
+
+
+def _final_record(folder: Path) -> dict[str, Any]:
+    """Return the record of an operation that has ended.
+
+    :raises OperationElsewhereError, OperationDiedError: it has no outcome, and its command is not here.
+    """
+    record = read_record(folder)
+    status = status_of(record)
+    if status == ELSEWHERE:
+        raise OperationElsewhereError(operation=folder.name, host=record["who"]["host"])
+    if status in (DIED, RUNNING, "unknown"):
+        phase = read_progress(folder).get("phase")
+        raise OperationDiedError(
+            operation=folder.name,
+            phase=f", in phase {phase}" if phase else "",
+            state=_STATE.get(str(record.get("kind")), ""),
+            evidence=[f"pid {record.get('command', {}).get('pid', '?')}"],
+        )
+    return record
+
+
+def abort(operation: Path | RemoteOperation) -> dict[str, Any]:
+    """Send SIGTERM to the command of an operation, wait until the operation has ended, and return its record.
+
+    :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    :raises OperationSilentError, ClusterStoreUnreachableError: the same, for another machine's.
+    """
+    record = _abort_here(operation) if isinstance(operation, Path) else _abort_remote(operation)
+    if record["outcome"] == "ok":
+        raise AbortedTooLateError(operation=operation.name)
+    return record
+
+
+def _abort_remote(operation: RemoteOperation) -> dict[str, Any]:
+    if (record := _read_remote(operation))["outcome"] != RUNNING:
+        raise OperationEndedError(operation=operation.name, outcome=describe_outcome(record))
+    operation.shared.request_abort(operation.name)  # a command that was only stopped finds it later
+    return _wait_remote(operation)
+
+
+def _read_remote(operation: RemoteOperation) -> dict[str, Any]:
+    if (record := operation.shared.find(operation.name)) is None:
+        raise OperationNotFoundError(wanted=operation.name, more=" any more")
+    return record
+
+
+def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
+    """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
+    and afterwards the command gets time to hold its key again.
+    """
+    answered, trusted_from = time.monotonic(), 0.0
+    while True:
+        try:
+            record, answered = _read_remote(operation), time.monotonic()
+        except ClusterStoreUnreachableError:
+            if time.monotonic() > answered + _SILENCE.total_seconds():
+                raise
+            trusted_from = time.monotonic() + _SILENCE.total_seconds()
+        else:
+            if record["outcome"] != RUNNING:
+                return record
+            if record["standing"] == DIED and answered > trusted_from:
+                phase = f"; it was last seen in phase {record['phase']}" if record["phase"] else ""
+                raise OperationSilentError(operation=operation.name, host=record["who"]["host"], phase=phase)
+        time.sleep(_STORE_POLL.total_seconds())
+
+
+def _abort_here(folder: Path) -> dict[str, Any]:
+    with _open_command(folder) as (command, runs):
+        if not runs:
+            raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
+        with suppress(ProcessLookupError):  # it is already exiting
+            signal.pidfd_send_signal(command, signal.SIGTERM)
+        _await(folder, command)
+    return _final_record(folder)
+
+
+def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: timedelta) -> list[str]:
+    """As :func:`abort_takes_and_migrations`, for the commands of other machines that share a store."""
+    if (shared := SharedOperations.of(settings)) is None:
+        return []
+    own = {folder.name for folder in operations_by_age(settings.state_dir)}
+    running = (name for name, record in shared.all().items() if _is_running_take_or_migration(record, job))
+    remote = [name for name in running if name not in own]
+    for name in remote:
+        shared.request_abort(name, patience)
+    deadline = time.monotonic() + (patience + _SILENCE).total_seconds()
+    for name in remote:
+        while status_of(shared.find(name) or {}) == RUNNING and time.monotonic() < deadline:
+            time.sleep(_STORE_POLL.total_seconds())
+    return remote
+
+
+def _is_running_take_or_migration(record: dict[str, Any], job: str) -> bool:
+    return record.get("job") == job and record["kind"] in ("take", "migrate") and status_of(record) == RUNNING
+
+
+def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
+    """Abort a job's running takes and migrations, and return their ids. After `patience` their cleanup is
+    interrupted too, and seconds later they are killed.
+    """
+    ended = []
+    for folder in operations_by_age(state_dir):
+        record = {} if is_node_part(folder.name) else read_record(folder)
+        if _is_running_take_or_migration(record, job):
+            ended.append(folder.name)
+            with suppress(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
+                steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
+                for number, seconds in steps if runs else ():
+                    signal.pidfd_send_signal(command, number)
+                    gone = select.poll()
+                    gone.register(command, select.POLLIN)
+                    if gone.poll(seconds * 1e3):
+                        break
+    return ended
+
+
+def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
+    """Wait until an operation has ended, and return its record.
+
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    :raises OperationSilentError, ClusterStoreUnreachableError: the same, for another machine's.
+    """
+    if isinstance(operation, RemoteOperation):
+        return _wait_remote(operation)
+    with _open_command(operation) as (command, runs):
+        if runs:
+            _await(operation, command)
+    return _final_record(operation)
+
+
+def _await(folder: Path, command: int) -> None:
+    """Wait until the process that coordinates an operation exits; `command` is its pidfd. If the process
+    lives on after the operation, as a program that uses our Python API does, return a few seconds after the
+    operation has ended.
+    """
+    gone = select.poll()
+    gone.register(command, select.POLLIN)
+    ended: float | None = None
+    while not gone.poll(_POLL.total_seconds() * 1e3):
+        if ended is None and status_of(read_record(folder)) != RUNNING:
+            ended = time.monotonic()
+        if ended is not None and time.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
+            return
+
+
+def request_abort_of_migrations(settings: Settings, job: str) -> None:
+    """Ask a job's running migration to abort, through the cluster's store, and don't wait for that."""
+    if shared := SharedOperations.of(settings):
+        for name, record in shared.all().items():
+            if record["kind"] == "migrate" and _is_running_take_or_migration(record, job):
+                shared.request_abort(name)

@@ -1,0 +1,95 @@
+"""Finding operations wherever they were started: in this machine's records, and in the cluster's store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError, JobStore
+from cw_snapshot.coordinator.records.operations.publisher import publish_outcomes
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.owners import LATEST, parse_latest
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteOperation:
+    """An operation that another machine has published in the cluster's store."""
+
+    name: str
+    shared: SharedOperations
+
+
+def summaries(settings: Settings, job: str | None, warn: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Return a summary of each operation, or of those of `job`, oldest first. A participant's record of an
+    operation is included only if the coordinator's is not.
+
+    :param warn: is told if those of other machines are missing.
+    """
+    folders = {folder.name: folder for folder in records.operations_by_age(settings.state_dir)}
+    remote: dict[str, dict[str, Any]] = {}
+    try:
+        if not _runs_here(settings, job) and (shared := SharedOperations.of(settings)):
+            publish_outcomes(shared, settings.state_dir)
+            remote = shared.all()
+    except CwError as error:
+        warn(f"only this machine's operations are shown. {error.message}")
+    found = [
+        records.summary(folders[name]) if name in folders else _as_summary(remote[name])
+        for name in _by_age(folders, remote)
+        if not records.is_node_part(name) or not _is_among(name.partition(".")[0], folders, remote)
+    ]
+    return [operation for operation in found if job in (None, operation["job"])]
+
+
+def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
+    """Return the operation that `wanted` names, as :func:`records.find_operation` does, but also if it was
+    started on another machine.
+
+    The store is not asked if this machine has an operation of that id, or a matching one that runs.
+
+    :raises OperationNotFoundError, SeveralOwnersError, ClusterStoreUnreachableError:
+    """
+    with suppress(records.OperationNotFoundError):
+        folder = records.find_operation(settings.state_dir, wanted)
+        runs = records.status_of(records.read_record(folder)) == records.RUNNING
+        if folder.name == wanted or (runs and not records.is_node_part(folder.name)):
+            return folder
+    job = parse_latest(wanted)[0] if wanted.startswith(LATEST) else None
+    if _runs_here(settings, job) or not (shared := SharedOperations.of(settings)):
+        return records.find_operation(settings.state_dir, wanted)
+    folders = {folder.name: folder for folder in records.operations_by_age(settings.state_dir)}
+    remote = shared.all()
+    name = records.choose_operation(
+        _by_age(folders, remote),
+        wanted,
+        lambda name: records.read_record(folders[name]) if name in folders else remote[name],
+    )
+    return folders.get(name) or RemoteOperation(name, shared)
+
+
+def _runs_here(settings: Settings, job: str | None) -> bool:
+    with suppress(JobNotFoundError, InvalidNameError):
+        return bool(job and settings.cluster and JobStore(settings.state_dir).find(job).runs)
+    return False
+
+
+def _is_among(name: str, *groups: Mapping[str, object]) -> bool:
+    return any(name in group for group in groups)
+
+
+def _by_age(folders: Mapping[str, Path], remote: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    if not remote:
+        return list(folders)
+    ages = {name: (name.partition("-")[0], document["written"]) for name, document in remote.items()}
+    ages |= {name: records.age_of(folder) for name, folder in folders.items()}
+    return sorted(ages, key=ages.__getitem__)
+
+
+def _as_summary(document: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in document.items() if key not in ("schema", "written")}

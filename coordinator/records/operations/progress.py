@@ -1,0 +1,104 @@
+"""An operation's progress, in a file that others can read while it runs."""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.records.jobs.local import now_text
+
+EVERY = timedelta(seconds=1)
+"""The minimum interval between two writes of an operation's progress file."""
+
+
+class ProgressFile:
+    """Writes an operation's current phase, and how many bytes each node has processed, to a file. Methods are
+    cheap and never raise, since the job may be paused while they run.
+
+    The first change is written immediately. A thread writes later ones, at most once per `every`, and always
+    writes the newest eventually. The file is replaced whole but not synced: nobody needs it after a power
+    cut.
+    """
+
+    def __init__(self, path: Path, every: timedelta = EVERY) -> None:
+        self._path = path
+        self._every = every.total_seconds()
+        self._lock = threading.Lock()
+        self._changed = threading.Event()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._first = True
+        self._nodes: dict[str, dict[str, int]] = {}
+        self._begun = ""
+        self.phase_name = ""
+
+    def phase(self, name: str) -> None:
+        """Record the start of a phase on all nodes."""
+        with self._lock:
+            self.phase_name, self._begun = name, now_text()
+            self._nodes = {}
+        if self._first:
+            # No thread yet: on one node, the next step measures how this machine forks.
+            self._first = False
+            self._write()
+            return
+        self._schedule_write()
+
+    def done(self, node: str, done: int, total: int) -> None:
+        """Record how many bytes of a phase a node has completed."""
+        with self._lock:
+            self._nodes[node] = {"done_bytes": done, "total_bytes": total}
+        self._schedule_write()
+
+    def _schedule_write(self) -> None:
+        if self._thread is None and not self._closed.is_set():
+            self._thread = threading.Thread(target=self._run, name="progress", daemon=True)
+            with suppress(RuntimeError):  # no more threads
+                self._thread.start()
+        self._changed.set()
+
+    def _run(self) -> None:
+        while True:
+            self._changed.wait()
+            self._changed.clear()  # first, or it could swallow the wake-up of a close that comes just now
+            if self._closed.is_set():
+                return
+            self._write()
+            self._closed.wait(self._every)
+
+    def _write(self) -> None:
+        with self._lock:
+            document: dict[str, Any] = {
+                "schema": "cw-snapshot/operation-progress/1",
+                "phase": self.phase_name,
+                "phase_begun": self._begun,
+                "written": now_text(),
+                "nodes": dict(self._nodes),
+            }
+        temporary = self._path.with_name(f".{self._path.name}.tmp")
+        try:
+            fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            with os.fdopen(fd, "w") as file:
+                json.dump(document, file, indent=1)
+            temporary.replace(self._path)
+        except OSError:  # a full disk must not fail a take
+            with suppress(OSError):
+                temporary.unlink(missing_ok=True)
+
+    def close(self, *, remove: bool) -> None:
+        """Stop the thread that writes the progress file, because the operation has ended.
+
+        :param remove: also delete the file. It is not needed once the operation's outcome is in its record.
+        """
+        self._closed.set()
+        self._changed.set()
+        if self._thread is not None and self._thread.ident is not None:
+            self._thread.join()
+        if remove:
+            with suppress(OSError):
+                self._path.unlink(missing_ok=True)

@@ -1,0 +1,176 @@
+"""Copies a running operation's record to the cluster's store, and listens there for a request to abort it.
+
+A thread does both, so that the operation never waits for the store, and never fails because of it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.signals import recovery_signals
+from cw_snapshot.coordinator.protocol.barrier import PAUSING
+from cw_snapshot.coordinator.records.operation_records import (
+    ELSEWHERE,
+    RUNNING,
+    operations_dir,
+    read_record,
+    summary,
+)
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations, shorten
+from cw_snapshot.coordinator.records.store.interface import Document, Hold, HoldLostError
+from cw_snapshot.errors import CwError
+
+POLL_SECONDS = 2.0
+"""How often an operation's command looks for a request to abort it, and publishes a new phase."""
+_PROGRESS_SECONDS = 10.0
+"""How often it publishes its bytes if nothing else has changed. etcd keeps each write until it compacts."""
+_QUIET_SECONDS = 5.0
+"""For how long it leaves the store alone in each phase of a pause, so that a short pause gets no longer."""
+_PATIENCE_SECONDS = 2.0
+"""A command that has ended waits for the store only until a call has been unanswered for so long."""
+_UNPUBLISHED = "operations-unpublished"
+"""The folder in the state directory with an empty file for each operation whose outcome the store lacks."""
+
+
+@contextmanager
+def published(settings: Settings, operation: str, phase: Callable[[], str]) -> Iterator[None]:
+    """Keep the cluster's store, if there is one, informed of an operation whose record is written within the
+    block. A request to abort it becomes SIGTERM.
+
+    :param phase: returns its present phase. No call begins early in a phase that has the job paused.
+    """
+    publisher = None
+    with suppress(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
+        if shared := SharedOperations.of(settings):
+            publisher = _Publisher(shared, settings, operation, phase)
+    try:
+        yield
+    finally:
+        if publisher:
+            publisher.close()
+
+
+def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
+    """Publish the outcomes of this machine's operations that ended while the store was away, or whose
+    commands died.
+    """
+    with suppress(OSError):
+        for marker in sorted((state_dir / _UNPUBLISHED).iterdir()):
+            folder = operations_dir(state_dir) / marker.name
+            if read_record(folder):
+                if (found := summary(folder))["standing"] in (RUNNING, ELSEWHERE):
+                    continue
+                shared.save(shorten(found))
+            marker.unlink(missing_ok=True)
+
+
+class _Publisher:
+    """The thread of one operation. Its record must exist."""
+
+    def __init__(
+        self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
+    ) -> None:
+        state_dir, self._quiet = settings.state_dir, min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
+        self._shared, self._state_dir, self._id, self._phase = shared, state_dir, operation, phase
+        self._folder = operations_dir(state_dir) / operation
+        self._pauses = read_record(self._folder).get("kind") in ("take", "migrate")
+        self._seen = "", 0.0
+        """The newest phase, and when the thread first saw it."""
+        self._held = ExitStack()
+        self._hold: Hold | None = None
+        self._saved: Document = {}
+        self._saved_at = 0.0
+        self._unanswered_since: float | None = None
+        self._aborted = False
+        self._ended = threading.Event()
+        self._signalling = threading.Lock()
+        self._marker = state_dir / _UNPUBLISHED / operation
+        with suppress(OSError):
+            self._marker.parent.mkdir(mode=0o700, exist_ok=True)
+            self._marker.touch(mode=0o600)
+        self._thread = threading.Thread(target=self._run, name="publisher", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Publish the outcome, unless the store is away. Afterwards no signal is sent."""
+        with self._signalling:
+            self._ended.set()
+        since = self._unanswered_since or time.monotonic()
+        self._thread.join(max(0.0, since + _PATIENCE_SECONDS - time.monotonic()))
+
+    def _in_short_pause(self) -> bool:
+        """Return whether the job may be paused, in a phase that has just begun. A longer one must hear an
+        abort: the pages of containers and GPUs travel in the pause, which can outlast a pod's grace period.
+        """
+        phase, now = self._phase(), time.monotonic()
+        if phase != self._seen[0]:
+            self._seen = phase, now
+        return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet
+
+    @contextmanager
+    def _asking(self) -> Iterator[None]:
+        self._unanswered_since = self._unanswered_since or time.monotonic()
+        yield
+        self._unanswered_since = None
+
+    def _run(self) -> None:
+        # Whatever is wrong with the store, the operation goes on.
+        with suppress(Exception), self._held:
+            while not self._ended.is_set():
+                with suppress(Exception):
+                    for step in (self._keep_hold, self._publish, self._obey):
+                        if not (self._ended.is_set() or self._in_short_pause()):
+                            step()
+                self._ended.wait(POLL_SECONDS)
+            self._shared.save(last := shorten(summary(self._folder)))
+            if last["standing"] != RUNNING:  # it is, if the disk was too full for the outcome
+                self._marker.unlink(missing_ok=True)
+            self._held.close()
+            publish_outcomes(self._shared, self._state_dir)
+            if self._id.endswith("0"):  # one operation in 16, since this lists them all
+                self._shared.delete_old()
+
+    def _keep_hold(self) -> None:
+        if self._hold:
+            with suppress(HoldLostError):
+                self._hold.check()
+                return
+        with self._asking():
+            self._hold = None
+            self._held.close()
+            self._hold = self._held.enter_context(self._shared.hold(self._id))
+
+    def _publish(self) -> None:
+        if self._hold is None:  # readers would take the command for dead
+            return
+        now, document = time.monotonic(), shorten(summary(self._folder))
+        changed = {key for key, value in document.items() if value != self._saved.get(key)}
+        if changed - {"progress"} or (changed and now - self._saved_at > _PROGRESS_SECONDS):
+            with self._asking():
+                self._shared.save(document)
+            self._saved, self._saved_at = document, now
+
+    def _obey(self) -> None:
+        with self._asking():
+            request = self._shared.abort_request(self._id)
+        if request is None:
+            return
+        if request.get("kill_after") is not None:  # a recovery's
+            for number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
+                self._signal(number)
+                self._ended.wait(seconds)
+        elif not self._aborted:
+            self._aborted = True
+            self._signal(signal.SIGTERM)
+
+    def _signal(self, number: int) -> None:
+        with self._signalling:
+            if not self._ended.is_set():
+                os.kill(os.getpid(), number)

@@ -1,0 +1,151 @@
+"""The operations of jobs on several nodes in the cluster's store, where every machine can see and abort them.
+
+A document there is a short copy of the record on the coordinator's machine, which `publisher` keeps up to
+date. Format: docs/internals/operations.md.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.records.operation_records import DIED, RUNNING
+from cw_snapshot.coordinator.records.operations.expiry import (
+    OperationSummary,
+    expired_records,
+    newest_of_jobs,
+)
+from cw_snapshot.coordinator.records.owners import ROOT, of_uid
+from cw_snapshot.coordinator.records.requester import identify_requester
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document, Hold, StoreConflictError
+
+SCHEMA = "cw-snapshot/shared-operation/1"
+KEPT = 500
+"""How many of the newest operations stay in the store, besides the newest of `KEPT_JOBS` jobs."""
+KEPT_JOBS = 250
+_KEPT_FOR = timedelta(days=180)
+_NODES, _LINES, _CHARACTERS = 16, 3, 500
+"""How many node names, lines of evidence and characters of a text a document holds."""
+_WHOLE = (
+    *("id", "kind", "job", "owner", "who", "begun", "ended", "outcome", "standing", "exit_code", "phase"),
+    *("phase_begun", "snapshot", "recoverable", "pause_seconds", "migration", "recovery", "within"),
+)
+_TYPES = {"id": str, "kind": str, "job": str, "standing": str, "who": dict, "written": int}
+
+
+def shorten(summary: Mapping[str, Any]) -> Document:
+    """Return what the store keeps of an operation's summary. Its size does not grow with the job."""
+    nodes, progress = summary["nodes"], summary["progress"].values()
+    total = {key: sum(node[key] for node in progress) for key in ("done_bytes", "total_bytes")}
+    return {
+        **{key: summary[key] for key in _WHOLE if key in summary},
+        **{key: summary.get(key) and summary[key][:_CHARACTERS] for key in ("message", "fix")},
+        "evidence": [line[:_CHARACTERS] for line in summary.get("evidence", [])[:_LINES]],
+        "nodes": nodes[:_NODES],
+        "moves": dict(list(summary["moves"].items())[:_NODES]),
+        "more_nodes": len(nodes[_NODES:]),
+        "progress": {"all": total} if progress else {},
+    }
+
+
+class SharedOperations:
+    """The operations in a shared store. An ordinary user sees only their own.
+
+    Every method may raise ClusterStoreUnreachableError.
+    """
+
+    def __init__(self, store: ClusterStore) -> None:
+        self._store = store
+
+    @classmethod
+    def of(cls, settings: Settings) -> SharedOperations | None:
+        """Return those of the cluster file's store, or None if it names none. Asks nobody."""
+        if settings.cluster is None:
+            return None
+        from cw_snapshot.coordinator.records.store.opening import open_store
+
+        store = open_store(settings)
+        return cls(store) if store.shared else None
+
+    def all(self) -> dict[str, Document]:
+        """Return the summary of each operation, by its id."""
+        listed = (found.document for found in self._store.list("operations").values())
+        checked = (self._checked(document) for document in listed if _is_visible(document))
+        return {document["id"]: document for document in checked if document}
+
+    def find(self, operation: str) -> Document | None:
+        """Return the summary of an operation, or None if the store has none."""
+        document = self._read(operation)
+        return document and self._checked(document)
+
+    def _read(self, operation: str) -> Document | None:
+        found = self._store.get(f"operations/{operation}.json")
+        return found.document if found and _is_visible(found.document) else None
+
+    def _checked(self, document: Document) -> Document | None:
+        """Mark an operation as `died` if it has no outcome and nobody holds its key."""
+        if document["standing"] != RUNNING or self._store.holder(f"operations/{document['id']}.lock"):
+            return document
+        again = self._read(document["id"])  # it may have ended since
+        return again | {"standing": DIED} if again and again["standing"] == RUNNING else again
+
+    def hold(self, operation: str) -> AbstractContextManager[Hold]:
+        """Show for the block that the operation's command lives."""
+        return self._store.hold(f"operations/{operation}.lock")
+
+    def save(self, document: Document) -> None:
+        """Write a summary that :func:`shorten` has made."""
+        stamped = {"schema": SCHEMA, "written": time.time_ns(), **document}
+        self._store.update(f"operations/{document['id']}.json", lambda _: stamped)
+
+    def request_abort(self, operation: str, kill_after: timedelta | None = None) -> None:
+        """Ask an operation's command to send itself SIGTERM, and SIGKILL after `kill_after`."""
+        seconds = None if kill_after is None else kill_after.total_seconds()
+        request = {
+            "schema": "cw-snapshot/abort-request/1",
+            "who": identify_requester(),
+            "kill_after": seconds,
+        }
+        self._store.update(f"abort/{operation}.json", lambda _: request)
+
+    def abort_request(self, operation: str) -> Document | None:
+        found = self._store.get(f"abort/{operation}.json")
+        return found.document if found else None
+
+    def delete_old(self) -> None:
+        """Delete all but the newest operations, and the requests to abort those that have ended."""
+        listed = self._store.list("abort")  # first: a request is younger than its operation
+        documents = self._store.list("operations")
+        known = {d["id"]: d for found in documents.values() if _is_valid(d := found.document)}
+        entries = {
+            name: OperationSummary(str(d.get("owner", ROOT)), d["job"], bool(d.get("snapshot")), d["written"])
+            for name, d in known.items()
+        }
+        old = expired_records(
+            list(known),
+            datetime.now(UTC),
+            KEPT,
+            _KEPT_FOR,
+            lambda name: (self._checked(known[name]) or {}).get("standing") == RUNNING,
+            newest_of_jobs(entries, KEPT_JOBS),
+        )
+        running = {f"abort/{name}.json" for name, d in known.items() if d["standing"] == RUNNING}
+        doomed = [key for key in listed if key not in running] + [f"operations/{name}.json" for name in old]
+        listed |= documents
+        for key in listed.keys() & doomed:
+            with suppress(StoreConflictError):  # another machine was faster
+                self._store.put(key, None, listed[key].version)
+
+
+def _is_valid(document: Document) -> bool:
+    return document.get("schema") == SCHEMA and all(isinstance(document.get(k), t) for k, t in _TYPES.items())
+
+
+def _is_visible(document: Document) -> bool:
+    uid = caller_context.ordinary_uid()
+    return _is_valid(document) and (uid is None or document.get("owner") == of_uid(uid))

@@ -1,0 +1,159 @@
+"""Predicts the next take's throughput and corrects its estimated pause, from this node's records of earlier
+takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
+from cw_snapshot.snapshot.preflight.prediction.predict import MeasuredRates
+
+ASSUMED_RATE_OF_CORE = 80 << 20
+"""The bytes of memory per second that one core is assumed to read, hash and compress beside a busy job, until
+a take has been measured. Conservative: it assumes tensors, with few pages that are zero or already stored.
+"""
+_MAX_RECORDS = 200
+"""How many records of recent takes are read to predict the next one. Each costs 0.1 ms."""
+_MEDIAN_TAKES = 5
+"""How many recent takes go into the median measurements from which the next take is predicted."""
+_LEAST_FOR_RATE = 64 << 20
+"""The fewest bytes of memory that an earlier take must have read to count in the estimate of throughput.
+Fixed costs dominate smaller takes.
+"""
+_LEAST_FOR_FACTOR = 3
+"""How many of a job's pauses must have been measured before they are used to correct its predicted pause. A
+single one may have hit a busy moment.
+"""
+_LARGEST_FACTOR = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class PastTake:
+    """The measurements of one successful take."""
+
+    job: str
+    repository: str
+    seen_bytes: int
+    stored_bytes: int
+    store_seconds: float
+    """The seconds from the end of the pause to the commit."""
+    pause_ratio: float | None
+    """The take's actual pause divided by the pause that the cost model predicted, before any correction from
+    earlier takes. None if the two can't be compared, as when the pause included copying GPU memory.
+    """
+    gpu_pace: float | None = None
+    """The seconds per byte that copying GPU memory to the host and back took."""
+    nccl_seconds: float | None = None
+    """How many seconds of the take's pause were spent on NCCL: from blocking its calls until the GPU driver
+    had blocked all of the job's CUDA calls, plus from unblocking those until NCCL had reconnected.
+    """
+    arena_gpus: int = 0
+    """The number of GPUs whose memory went to arenas, all at once."""
+
+
+def past_takes(state_dir: Path) -> Iterator[PastTake]:
+    """Yield the takes that succeeded on this node, newest first."""
+    folder = state_dir / "operations"
+    names = sorted((p.name for p in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
+    for name in names[:_MAX_RECORDS]:
+        try:
+            record = read_json(folder / name / "operation.json")
+        except StateDamagedError:
+            continue
+        if found := _past_take(record):
+            yield found
+
+
+def _past_take(record: Any) -> PastTake | None:
+    try:
+        if record["kind"] != "take" or record["outcome"] != "ok":
+            return None
+        result = record["result"]
+        return PastTake(
+            record["job"],
+            record.get("repository", ""),  # a node's record of its part has none
+            result["pages"]["seen_bytes"],
+            result["pages"]["stored_bytes"],
+            result["store_seconds"],
+            _pause_ratio(result),
+            _gpu_seconds_per_byte(result),
+            _nccl_seconds(result),
+            (result["predicted"] or {}).get("arena_gpus", 0),
+        )
+    except (KeyError, TypeError):  # written by a version that recorded less
+        return None
+
+
+def _pause_ratio(result: Mapping[str, Any]) -> float | None:
+    actual, predicted = result["pause_seconds"], result["predicted"]
+    # The model does not cover the time to copy GPU memory.
+    if actual is None or predicted is None or "held" in result.get("pause_parts_seconds", {}):
+        return None
+    if predicted.get("read_in_pause_bytes"):  # that pause shows the pace of the store
+        return None
+    modelled = predicted["pause_seconds"] / predicted["rates"]["pause_factor"]
+    return float(actual / modelled) if modelled else None
+
+
+def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
+    parts, nbytes = result.get("pause_parts_seconds", {}), (result["predicted"] or {}).get("gpu_bytes")
+    if not nbytes or not {"held", "went"} <= parts.keys():
+        return None
+    return float(
+        (parts["held"] - parts["locked"] + parts.get("released", parts["went"]) - parts["shadowed"]) / nbytes
+    )
+
+
+def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
+    parts = result.get("pause_parts_seconds", {})
+    return float(parts["locked"] + parts["went"] - parts["released"]) if "released" in parts else None
+
+
+def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> MeasuredRates:
+    """Predict the throughput of the next take of `job` into `repository`, and the factor by which to correct
+    its estimated pause.
+
+    :param takes: this node's earlier takes, newest first.
+    """
+    of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][
+        :_MEDIAN_TAKES
+    ]
+    into = [t for t in takes if t.repository == repository][:_MEDIAN_TAKES]
+    factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_MEDIAN_TAKES])
+    assumed = float(ASSUMED_RATE_OF_CORE * cores)
+    found = MeasuredRates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
+    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace and not t.arena_gpus][:_MEDIAN_TAKES]:
+        found = replace(found, gpu_seconds_per_byte=median(gpu_paces))
+    if paces := [t.gpu_pace * t.arena_gpus for t in takes if t.gpu_pace and t.arena_gpus][:_MEDIAN_TAKES]:
+        found = replace(found, arena_seconds_per_byte=median(paces))
+    if nccl := [t.nccl_seconds for t in takes if t.job == job and t.nccl_seconds][:_MEDIAN_TAKES]:
+        found = replace(found, nccl_seconds=median(nccl))
+    for chosen, source in (
+        (of_job, "earlier takes of this job"),
+        (into, "earlier takes into this repository"),
+    ):
+        if rate := _rate(chosen):
+            return replace(found, bytes_per_second=rate, source=source)
+    return found
+
+
+def _rate(takes: Sequence[PastTake]) -> float | None:
+    large = [t for t in takes if t.seen_bytes >= _LEAST_FOR_RATE and t.store_seconds > 0]
+    found = [t.seen_bytes / t.store_seconds for t in large]
+    return median(found) if found else None
+
+
+def _stored_share(takes: Sequence[PastTake]) -> float | None:
+    found = [t.stored_bytes / t.seen_bytes for t in takes if t.seen_bytes]
+    return median(found) if found else None
+
+
+def _pause_factor(ratios: Sequence[float]) -> float:
+    if len(ratios) < _LEAST_FOR_FACTOR:
+        return 1.0
+    return min(_LARGEST_FACTOR, max(1 / _LARGEST_FACTOR, median(ratios)))

@@ -1,0 +1,220 @@
+"""Examining an etcd cluster, for `doctor` and the status page. It needs no more rights than the store has."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import re
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
+from cw_snapshot.coordinator.records.store.etcd.client import (
+    DEADLINE_SECONDS,
+    EtcdClient,
+    refused_with,
+    short_reason,
+)
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStoreDeniedError,
+    ClusterStoreFullError,
+    ClusterStoreUnreachableError,
+    StoreHealth,
+)
+
+_M = TypeVar("_M", bound=Message)
+DEFAULT_QUOTA = 2 << 30
+NEARLY_FULL = 0.8
+FIRST_COMPACTION_BY = 10_000
+LONGEST_HISTORY = 1_000_000
+"""In revisions. etcd does not say whether it compacts, so only its history shows that it does not."""
+_GUIDE = "docs/guides/etcd.md"
+_METRIC = re.compile(r"^(etcd_\w+(?:\{.*\})?) ([\d.e+]+)$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdFacts:
+    """What the members of an etcd cluster have said."""
+
+    endpoints: tuple[str, ...]
+    error: ClusterStoreUnreachableError | None = None
+    """Why no member can be used."""
+    down: Mapping[str, str] = field(default_factory=dict)
+    """The endpoints that can't be used, and why."""
+    clusters: int = 1
+    """To how many clusters the endpoints belong."""
+    voters: int | None = None
+    """How many voting members the cluster has."""
+    leader: str = ""
+    """The leader's endpoint, if it is among ours."""
+    database_bytes: int | None = None
+    quota: int = DEFAULT_QUOTA
+    alarms: frozenset[str] = frozenset()
+    authenticates: bool = True
+    confined: bool = True
+    """Whether our certificate is refused outside our prefix."""
+    long_history: int = 0
+    """The number of revisions that etcd is known to keep, if that is too many."""
+
+
+async def examine(client: EtcdClient) -> EtcdFacts:
+    """Ask every member. Takes one deadline if a member is silent."""
+    endpoints, inside = client.config.endpoints, api.Range(key=f"{client.config.prefix}/".encode())
+    try:
+        reads = (client.attempt(one, "KV/Range", inside, api.Entries, DEADLINE_SECONDS) for one in endpoints)
+        answers = dict(zip(endpoints, await asyncio.gather(*reads), strict=True))
+    except ClusterStoreUnreachableError as error:
+        return EtcdFacts(endpoints, error)
+    down = {endpoint: why for endpoint, why in answers.items() if isinstance(why, str)}
+    up = {endpoint: one.header for endpoint, one in answers.items() if not isinstance(one, str)}
+    if not up:
+        return EtcdFacts(endpoints, client.outage(down))
+    facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in up.values()}))
+    endpoint, header = next(iter(up.items()))
+    probe = _Probe(client, endpoint)
+    with suppress(ClusterStoreUnreachableError):  # what was learnt until then is worth showing
+        facts = replace(facts, confined=await probe.is_confined())
+        facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
+        facts = replace(facts, long_history=await probe.long_history(inside.key, header.revision))
+        if members := await probe.optional("Cluster/MemberList", api.Members):
+            facts = replace(facts, voters=sum(not member.learner for member in members.members))
+        metrics = await asyncio.to_thread(_metrics, client, endpoint)
+        facts = replace(facts, quota=int(metrics.get("etcd_server_quota_backend_bytes", 0)) or DEFAULT_QUOTA)
+        if status := await probe.optional("Maintenance/Status", api.Status):
+            return replace(
+                facts,
+                leader=next((one for one in up if up[one].member == status.leader), ""),
+                database_bytes=status.database_bytes,
+                alarms=frozenset(re.findall(r"alarm:(\w+)", " ".join(status.errors))),
+            )
+        raised = " ".join(name for name, value in metrics.items() if value and "_server_alarms{" in name)
+        size = metrics.get("etcd_mvcc_db_total_size_in_bytes")
+        alarms = frozenset(re.findall(r'alarm_type="(\w+)"', raised))
+        facts = replace(facts, database_bytes=None if size is None else int(size), alarms=alarms)
+    return facts
+
+
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """Questions to one member that answers."""
+
+    client: EtcdClient
+    endpoint: str
+
+    async def ask(self, method: str, request: Message, answer: type[_M]) -> _M:
+        found = await self.client.attempt(self.endpoint, method, request, answer, DEADLINE_SECONDS)
+        if isinstance(found, str):
+            raise self.client.outage({self.endpoint: found})
+        return found
+
+    async def optional(self, method: str, answer: type[_M]) -> _M | None:
+        """Ask what some versions of etcd tell only their root user."""
+        with suppress(ClusterStoreDeniedError):
+            return await self.ask(method, api.Empty(), answer)
+        return None
+
+    async def is_confined(self) -> bool:
+        try:
+            await self.ask("KV/Range", api.Range(key=b"cw-snapshot-probe-outside-of-its-prefix"), api.Entries)
+        except ClusterStoreDeniedError:
+            return True
+        return False
+
+    async def authenticates(self) -> bool:
+        """etcd 3.4 has no call that tells; but it refuses a login in other words if authentication is off."""
+        try:
+            await self.ask("Auth/Authenticate", api.Empty(), api.Empty)
+        except ClusterStoreUnreachableError as error:
+            return not refused_with(error, "authentication is not enabled")
+        return True
+
+    async def long_history(self, key: bytes, newest: int) -> int:
+        if newest <= FIRST_COMPACTION_BY:
+            return 0
+        oldest = max(1, newest - LONGEST_HISTORY)
+        try:
+            await self.ask("KV/Range", api.Range(key=key, revision=oldest), api.Entries)
+        except ClusterStoreUnreachableError as error:
+            if refused_with(error, "has been compacted"):
+                return 0
+            raise
+        return newest - oldest
+
+
+def _metrics(client: EtcdClient, endpoint: str) -> dict[str, float]:
+    """Read a member's metrics, which alone have its quota; {} if they can't be had."""
+    with suppress(OSError, ValueError, http.client.HTTPException):
+        context = client.tls_context()
+        with closing(
+            http.client.HTTPSConnection(endpoint, timeout=DEADLINE_SECONDS, context=context)
+        ) as member:
+            member.request("GET", "/metrics")
+            return {
+                name: float(value) for name, value in _METRIC.findall(member.getresponse().read().decode())
+            }
+    return {}
+
+
+def judge(facts: EtcdFacts) -> StoreHealth:
+    """Say what the facts mean for the operator."""
+    if facts.error is not None:
+        evidence = f" ({'; '.join(facts.error.evidence)})" if facts.error.evidence else ""
+        why = str(facts.error.fields["why"]).removesuffix(".") + evidence
+        return StoreHealth(usable=False, summary=why)
+    listed = len(facts.endpoints)
+    summary = [f"{listed - len(facts.down)} of {listed} members answer"]
+    if facts.leader:
+        summary.append(f"the leader is {facts.leader}")
+    if facts.database_bytes is not None:
+        summary.append(f"{facts.database_bytes / 2**20:,.0f} of {facts.quota / 2**20:,.0f} MiB are used")
+    usable = facts.clusters == 1 and not facts.alarms
+    return StoreHealth(usable, "; ".join(summary), tuple(_warnings(facts)), tuple(_failures(facts)))
+
+
+def _warnings(facts: EtcdFacts) -> list[str]:
+    found = [
+        f"The member at {endpoint} can't be used: {short_reason(why)}. Bring it back before another fails."
+        for endpoint, why in facts.down.items()
+    ]
+    if facts.voters is not None and facts.voters > len(facts.endpoints):
+        found.append(
+            f"The cluster file lists {len(facts.endpoints)} of etcd's {facts.voters} members. "
+            "List all under `endpoints`, so that any of them can answer."
+        )
+    if not facts.alarms and (facts.database_bytes or 0) > NEARLY_FULL * facts.quota:
+        found.append(
+            f"etcd is near its quota, at which it refuses writes. Compact and defragment it ({_GUIDE})."
+        )
+    if facts.long_history:
+        found.append(
+            f"etcd keeps at least {facts.long_history:,} old revisions, and will fill up. "
+            "Start it with --auto-compaction-mode=revision --auto-compaction-retention=1000."
+        )
+    if facts.authenticates and not facts.confined:
+        found.append(
+            f"Our certificate may read etcd's other keys too. Limit its role to the prefix ({_GUIDE})."
+        )
+    return found
+
+
+def _failures(facts: EtcdFacts) -> list[str]:
+    found = []
+    if not facts.authenticates:
+        found.append(
+            "etcd has no authentication: whoever can connect may write job records, and so act as root on "
+            f"every node. Create its roles and run `etcdctl auth enable` ({_GUIDE})."
+        )
+    if facts.clusters > 1:
+        found.append("The endpoints belong to different etcd clusters. List the members of only one.")
+    for alarm in sorted(facts.alarms):
+        fix = (
+            ClusterStoreFullError(store="").fix
+            if alarm == "NOSPACE"
+            else f"restore it from a backup ({_GUIDE})."
+        )
+        found.append(f"etcd has raised the alarm {alarm}, and refuses writes: {fix}")
+    return found

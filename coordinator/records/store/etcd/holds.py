@@ -1,0 +1,152 @@
+"""Holds in etcd: keys that end with the one etcd lease of their process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import time
+from contextlib import suppress
+
+from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
+from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient, refused_with
+from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStoreUnreachableError,
+    HoldLostError,
+    busy_error,
+)
+
+TERM_SECONDS = 10
+RENEW_SECONDS = 2
+_NO_LEASE = "lease not found"
+
+
+class EtcdLease:
+    """An etcd lease, which is renewed until it is revoked or has expired."""
+
+    def __init__(self, client: EtcdClient) -> None:
+        self._client = client
+        self.id = secrets.randbits(62) + 1
+        """Chosen by us, so that the grant can be repeated."""
+        self.holds: set[EtcdHold] = set()
+        self.ended = False
+        self.asked = time.monotonic()
+        """When the last renewal began that has come to an end, with or without an answer."""
+        self.granted = client.start(self._grant())
+        self._renewing = client.start(self._keep_alive())
+
+    async def renew(self) -> None:
+        began = time.monotonic()
+        with suppress(ClusterStoreUnreachableError):  # etcd extends all leases when it has a leader again
+            answer = await self._client.call("Lease/LeaseKeepAlive", api.LeaseId(id=self.id), api.Renewal)
+            self.ended |= answer.message.seconds <= 0
+        self.asked = began
+
+    async def revoke(self) -> None:
+        """End the lease, which deletes its keys."""
+        self.ended = True
+        self._renewing.cancel()
+        try:
+            await self._client.call("Lease/LeaseRevoke", api.LeaseId(id=self.id), api.Empty)
+        except ClusterStoreUnreachableError as error:
+            if not refused_with(error, _NO_LEASE):
+                raise
+
+    async def _grant(self) -> None:
+        try:
+            await self._client.call(
+                "Lease/LeaseGrant", api.Grant(seconds=TERM_SECONDS, id=self.id), api.Empty
+            )
+        except ClusterStoreUnreachableError as error:
+            if not refused_with(error, "lease already exists"):
+                self.ended = True
+                raise
+
+    async def _keep_alive(self) -> None:
+        await asyncio.wait([self.granted])
+        while not self.ended:
+            await asyncio.sleep(self.asked + RENEW_SECONDS - time.monotonic())
+            await self.renew()
+
+
+class EtcdHold:
+    """One attempt to hold a key, and the hold if it succeeds."""
+
+    def __init__(self, client: EtcdClient, key: str, who: str) -> None:
+        self._client = client
+        self.key = key
+        self.value = json.dumps({"who": who, "write": secrets.token_hex(8)}).encode()
+        self.lease: EtcdLease | None = None
+        self.changing = asyncio.Lock()
+        """Makes the release wait for an acquisition that a signal has left running."""
+
+    def check(self) -> None:
+        assert self.lease is not None
+        if not self.lease.ended and time.monotonic() - self.lease.asked > TERM_SECONDS:  # we were stopped
+            self._client.run(self.lease.renew())
+        if self.lease.ended:
+            raise HoldLostError(key=self.key)
+
+
+class EtcdHolds:
+    """The holds of this process."""
+
+    def __init__(self, client: EtcdClient, keys: EtcdKeys) -> None:
+        self._client = client
+        self._keys = keys
+        self._lease: EtcdLease | None = None
+        self._abandoned: set[bytes] = set()
+        """The values of our holds whose release etcd has not yet confirmed."""
+
+    async def acquire(self, hold: EtcdHold) -> None:
+        """Write a hold's key. Whatever the outcome, :meth:`release` must follow.
+
+        :raises BusyError: somebody else holds it.
+        """
+        async with hold.changing:
+            found = await self._keys.read(hold.key)  # a refusal then costs no write
+            while found is None or found.value in self._abandoned:
+                if self._lease is None or self._lease.ended:
+                    self._lease = EtcdLease(self._client)
+                lease = hold.lease = self._lease
+                lease.holds.add(hold)
+                await lease.granted
+                try:
+                    replaces = 0 if found is None else found.modified
+                    written = await self._keys.write(hold.key, hold.value, replaces, lease.id)
+                except ClusterStoreUnreachableError as error:
+                    if not refused_with(error, _NO_LEASE):
+                        raise
+                    lease.ended = True
+                    continue
+                if written.revision is not None:
+                    return
+                found = written.found
+            raise busy_error(hold.key, holder_of(found))
+
+    async def release(self, hold: EtcdHold) -> None:
+        """End a hold. If etcd is away, that is repeated in the background."""
+        async with hold.changing:
+            if (lease := hold.lease) is None:
+                return
+            lease.holds.discard(hold)
+            try:
+                await (self._keys.withdraw(hold.key, hold.value) if lease.holds else lease.revoke())
+            except ClusterStoreUnreachableError:
+                self._abandoned.add(hold.value)
+                self._client.start(self._withdraw_later(hold))
+
+    async def _withdraw_later(self, hold: EtcdHold) -> None:
+        while hold.value in self._abandoned:
+            await asyncio.sleep(RENEW_SECONDS)
+            with suppress(ClusterStoreUnreachableError):
+                await self._keys.withdraw(hold.key, hold.value)
+                self._abandoned.discard(hold.value)
+
+
+def holder_of(entry: api.Entry) -> str:
+    """Return who has written a hold's key."""
+    with suppress(ValueError, TypeError, KeyError):
+        return str(json.loads(entry.value)["who"])
+    return f"a program other than cw-snapshot has written {entry.key.decode(errors='replace')}"

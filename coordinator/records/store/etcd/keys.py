@@ -1,0 +1,136 @@
+"""Reading and conditionally writing etcd's keys below our prefix."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from zlib import crc32
+
+from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
+from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
+
+PAGE = 256
+"""How many keys one request lists."""
+_MARKERS = 64
+"""The number of deletion markers. With one, every deletion would make a concurrent creation start again."""
+_AFTER_SLASH = b"0"
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdWrite:
+    """The outcome of a conditional write."""
+
+    revision: int | None
+    """The revision of the write; None if it was refused."""
+    found: api.Entry | None = None
+    """What the key held instead."""
+
+
+class EtcdKeys:
+    """The keys of one store.
+
+    A request may wait in a stopped member, and take effect long after another member has answered its
+    repetition. A replacement is safe from that, as it names a revision. A creation only says "does not
+    exist", which is true again after a deletion. So each deletion also writes a *deletion marker*, and a
+    creation requires that this marker is not newer than the request.
+    """
+
+    def __init__(self, client: EtcdClient) -> None:
+        self._client = client
+        self._prefix = f"{client.config.prefix}/".encode()
+        self._revision = 0
+        """That of the last answer."""
+
+    def name(self, key: str) -> bytes:
+        """Return a key as etcd has it."""
+        return self._prefix + key.encode(errors="surrogateescape")
+
+    async def read(self, key: str, revision: int = 0) -> api.Entry | None:
+        """Read a key, linearizably; or as it was at a revision."""
+        found = await self._range(api.Range(key=self.name(key), revision=revision))
+        return next(iter(found.entries), None)
+
+    async def read_folder(self, prefix: str) -> dict[str, api.Entry]:
+        """Read the keys that begin with `prefix` and have no further slash."""
+        folder = start = self.name(prefix)
+        found = {}
+        while True:
+            page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=PAGE))
+            for entry in page.entries:
+                name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
+                start = folder + name + (_AFTER_SLASH if nested else b"\0")  # skips the rest of a subfolder
+                if not nested:
+                    found[prefix + name.decode(errors="surrogateescape")] = entry
+            if not page.more:
+                return found
+
+    async def write(self, key: str, value: bytes, replaces: int, lease: int = 0) -> EtcdWrite:
+        """Write a key if its last write has the revision `replaces`, or with 0 if it does not exist.
+
+        :param value: must differ from that of every other write, since a write is recognized by it.
+        """
+        put = api.Step(put=api.Put(key=self.name(key), value=value, lease=lease))
+        repeated = False
+        while True:
+            conditions = [self._modified_at(key, replaces)]
+            if not replaces:
+                conditions.append(self._not_deleted_since(key))
+            result, again = await self._transact(conditions, [put], [self._read_step(key)])
+            if result.succeeded:
+                return EtcdWrite(result.header.revision)
+            repeated |= again
+            found = entry = next(iter(result.results[0].read.entries), None)
+            if found is None and not replaces:
+                continue
+            # An attempt without an answer may have succeeded, and others may have written since.
+            while repeated and entry is not None and entry.modified > replaces:
+                if entry.value == value:
+                    return EtcdWrite(entry.modified)
+                entry = await self.read(key, entry.modified - 1)
+            return EtcdWrite(None, found)
+
+    async def delete(self, key: str, revision: int) -> bool:
+        """Delete a key if its last write has this revision; return whether it had."""
+        steps = [api.Step(delete=api.Delete(key=self.name(key))), self._marker_step(key)]
+        result, repeated = await self._transact(
+            [self._modified_at(key, revision)], steps, [self._read_step(key)]
+        )
+        return result.succeeded or (repeated and not result.results[0].read.entries)
+
+    async def withdraw(self, key: str, value: bytes) -> None:
+        """Delete a key if it has this value. A creation of it that is still under way fails too."""
+        ours = api.Condition(field=api.Condition.VALUE, key=self.name(key), value=value)
+        marker = self._marker_step(key)
+        await self._transact([ours], [api.Step(delete=api.Delete(key=self.name(key))), marker], [marker])
+
+    async def _range(self, request: api.Range) -> api.Entries:
+        found = (await self._client.call("KV/Range", request, api.Entries)).message
+        self._revision = found.header.revision
+        return found
+
+    async def _transact(
+        self, conditions: list[api.Condition], then: list[api.Step], otherwise: list[api.Step]
+    ) -> tuple[api.TransactionResult, bool]:
+        request = api.Transaction(conditions=conditions, then=then, otherwise=otherwise)
+        answer = await self._client.call("KV/Txn", request, api.TransactionResult)
+        self._revision = answer.message.header.revision
+        return answer.message, answer.repeated
+
+    def _read_step(self, key: str) -> api.Step:
+        return api.Step(read=api.Range(key=self.name(key)))
+
+    def _modified_at(self, key: str, revision: int) -> api.Condition:
+        return api.Condition(field=api.Condition.MODIFIED, key=self.name(key), modified=revision)
+
+    def _marker(self, key: str) -> bytes:
+        return self.name(f".deleted/{crc32(self.name(key)) % _MARKERS}")
+
+    def _marker_step(self, key: str) -> api.Step:
+        return api.Step(put=api.Put(key=self._marker(key)))
+
+    def _not_deleted_since(self, key: str) -> api.Condition:
+        return api.Condition(
+            relation=api.Condition.LESS,
+            field=api.Condition.MODIFIED,
+            key=self._marker(key),
+            modified=self._revision + 1,
+        )

@@ -1,0 +1,232 @@
+"""Holds as Leases.
+
+A hold is a Lease that names its process's *session*, another Lease, and lasts as long as that exists. Only
+the session is renewed, so a thousand holds cost one write in 2 s.
+
+Kubernetes lets no Lease expire. Whoever has seen a session unchanged for its term deletes it, by that
+version: a renewal or the deletion wins, never both. No clock decides that a session has ended.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStoreUnreachableError,
+    Hold,
+    HoldLostError,
+    StoreConflictError,
+    busy_error,
+    this_process,
+)
+from cw_snapshot.coordinator.records.store.kubernetes.objects import (
+    KubernetesObject,
+    NamespacedObjects,
+    object_name,
+)
+
+TERM = timedelta(seconds=10)
+_RENEWAL = TERM / 5
+_FRESH = TERM / 2
+"""A session that says that it was renewed within this time counts as alive without being watched. A wrong
+clock therefore costs only time: a living session is watched until its next renewal, or a dead one lasts while
+it seems fresh.
+"""
+_LOOK = _RENEWAL / 4
+_REMEMBERED = 3 * TERM
+_WHO, _ROLE = "cw-snapshot/who", "cw-snapshot/role"
+
+
+@dataclass(slots=True)
+class _LeaseSession:
+    """This process's session."""
+
+    lease: KubernetesObject
+    renewed: float
+    writes: set[str] = field(default_factory=set)
+    """The ids of the writes that have made its present holds, or are making them."""
+    unreleased: set[str] = field(default_factory=set)
+    """The names of Leases that may still name this session although their hold has ended."""
+    ended: threading.Event = field(default_factory=threading.Event)
+
+
+@dataclass(frozen=True, slots=True)
+class _LeaseHold:
+    key: str
+    session: _LeaseSession
+
+    def check(self) -> None:
+        if self.session.ended.is_set():
+            raise HoldLostError(key=self.key)
+
+
+class KubernetesHolds:
+    """The holds of a namespace. Meeting a dead process's hold takes up to TERM, once."""
+
+    def __init__(self, leases: NamespacedObjects) -> None:
+        self._leases = leases
+        self._session: _LeaseSession | None = None
+        self._joining = threading.Lock()
+        self._seen: dict[tuple[str, str], float] = {}
+        """When we first saw a session's version, in monotonic seconds, by its name and that version."""
+        self._seeing = threading.Lock()
+
+    def holder(self, key: str) -> str | None:
+        return self._examine(object_name(key))[1]
+
+    @contextmanager
+    def hold(self, key: str, who: str) -> Iterator[Hold]:
+        name = object_name(key)
+        while True:
+            found, holder = self._examine(name)
+            if holder is not None:
+                raise busy_error(key, holder)
+            write = secrets.token_hex(8)
+            session, version, may_exist = self._join(write), None, True
+            try:
+                try:
+                    version = self._take(key, who, found, session, write)
+                except StoreConflictError:
+                    may_exist = False
+                    continue
+                yield _LeaseHold(key, session)
+                return
+            finally:
+                answered = not may_exist or (version is not None and self._release(name, version))
+                self._leave(session, write, None if answered else name)
+
+    def _take(self, key: str, who: str, old: KubernetesObject | None, by: _LeaseSession, write: str) -> str:
+        # With an owner, Kubernetes' garbage collector deletes the holds of a session that has ended.
+        owner = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}
+        owners = [owner | {"name": by.lease.name, "uid": by.lease.uid}]
+        # Without the uid, replacing a Lease that is gone would create it.
+        version, same = (old.version, {"uid": old.uid}) if old else (None, {})
+        spec = {"holderIdentity": by.lease.name}
+        metadata = {"annotations": {_WHO: who}, "ownerReferences": owners, **same}
+        return self._leases.put(key, spec, version, write, **metadata).version
+
+    def _release(self, name: str, version: str | None = None) -> bool:
+        """Delete a Lease unless it has changed. Return whether the server has answered."""
+        try:
+            self._leases.remove(name, version)
+        except ClusterStoreUnreachableError:
+            return False
+        return True
+
+    # -- our own session ----------------------------------------------------------------
+
+    def _join(self, write: str) -> _LeaseSession:
+        """Add a hold to our session, which begins with the first."""
+        with self._joining:
+            session = self._session
+            if session and time.monotonic() - session.renewed > _FRESH.total_seconds():
+                self._renew(session)  # we may have been stopped, and the session deleted
+            if session is None or session.ended.is_set():
+                key, begun = f"sessions/{secrets.token_hex(8)}", time.monotonic()
+                spec = {"holderIdentity": this_process(), "leaseDurationSeconds": TERM.seconds, **_renewal()}
+                lease = self._leases.put(key, spec, None, labels={_ROLE: "session"})
+                session = self._session = _LeaseSession(lease, begun)
+                threading.Thread(target=self._keep_alive, args=(session,), name="holds", daemon=True).start()
+            session.writes.add(write)
+            return session
+
+    def _leave(self, session: _LeaseSession, write: str, unreleased: str | None) -> None:
+        """Remove a hold from our session, which ends with the last."""
+        with self._joining:
+            session.writes.discard(write)
+            if unreleased:
+                session.unreleased.add(unreleased)
+            if session.writes:
+                return
+            session.ended.set()
+        if not unreleased:  # otherwise the server is away, and the session runs out
+            self._release(session.lease.name)
+
+    def _keep_alive(self, session: _LeaseSession) -> None:
+        while not session.ended.wait(_RENEWAL.total_seconds()):
+            with suppress(ClusterStoreUnreachableError):
+                self._renew(session)
+                self._release_late(session)
+
+    def _renew(self, session: _LeaseSession) -> None:
+        begun = time.monotonic()
+        if self._leases.patch(session.lease.name, _renewal()):
+            session.renewed = begun
+        else:
+            session.ended.set()
+
+    def _release_late(self, session: _LeaseSession) -> None:
+        """Delete the holds that have ended while the server was away. Our other holds would keep them."""
+        for name in session.unreleased.copy():
+            found = self._leases.get(name)
+            stale = found and _session_of(found) == session.lease.name and found.write not in session.writes
+            if not (found and stale) or self._release(name, found.version):
+                session.unreleased.discard(name)
+
+    # -- the sessions of others ---------------------------------------------------------
+
+    def _examine(self, name: str) -> tuple[KubernetesObject | None, str | None]:
+        """Return a hold's Lease if there is one, and who has the hold if anybody does."""
+        try:
+            hold = self._leases.get(name)
+            return hold, hold.annotations.get(_WHO, "") if hold and self._is_held(hold) else None
+        except ClusterStoreUnreachableError:
+            with self._seeing:
+                self._seen.clear()  # an outage is no part of a term: nobody can renew
+            raise
+
+    def _is_held(self, hold: KubernetesObject) -> bool:
+        name, own = _session_of(hold), self._session
+        if own and name == own.lease.name and (own.ended.is_set() or hold.write not in own.writes):
+            return False
+        return bool(name) and self._lives(name)
+
+    def _lives(self, name: str) -> bool:
+        """Return whether a session lives. An overdue one is watched until it is renewed or deleted."""
+        first = None
+        while session := self._leases.get(name):
+            if self._end_if_unchanged(session):
+                break
+            if _seems_fresh(session) or (first and session.version != first.version):
+                return True
+            if first is None:
+                first = session
+                self._sweep()  # so that the terms of all dead sessions pass at once
+            time.sleep(_LOOK.total_seconds())
+        if first:
+            self._sweep()
+        return False
+
+    def _sweep(self) -> None:
+        for session in self._leases.select(_ROLE, "session"):
+            if not _seems_fresh(session):
+                self._end_if_unchanged(session)
+
+    def _end_if_unchanged(self, session: KubernetesObject) -> bool:
+        """Delete a session if we first saw this version of it a term ago. Return whether that happened."""
+        with self._seeing:
+            now = time.monotonic()
+            oldest = now - _REMEMBERED.total_seconds()
+            self._seen = {version: when for version, when in self._seen.items() if when > oldest}
+            since = self._seen.setdefault((session.name, session.version), now)
+        return now - since >= TERM.total_seconds() and self._leases.remove(session.name, session.version)
+
+
+def _session_of(hold: KubernetesObject) -> str:
+    return str(hold.content.get("holderIdentity", ""))
+
+
+def _renewal() -> dict[str, str]:
+    return {"renewTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
+
+
+def _seems_fresh(session: KubernetesObject) -> bool:
+    with suppress(KeyError, TypeError, ValueError):
+        return abs(datetime.now(UTC) - datetime.fromisoformat(session.content["renewTime"])) < _FRESH
+    return False

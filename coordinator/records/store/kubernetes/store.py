@@ -1,0 +1,112 @@
+"""The store's four verbs on Kubernetes: a document is a ConfigMap, and its version the `resourceVersion`."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+
+from cw_snapshot.coordinator.config.cluster_file import KubernetesConfig
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, NotInPodError
+from cw_snapshot.coordinator.records.store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    Hold,
+    StoreConflictError,
+    StoredDocument,
+    StoreHealth,
+    check_key,
+    decode_document,
+    encode_document,
+    folder_prefix,
+    readable_documents,
+    this_process,
+)
+from cw_snapshot.coordinator.records.store.kubernetes.holds import KubernetesHolds
+from cw_snapshot.coordinator.records.store.kubernetes.objects import (
+    KubernetesObject,
+    NamespacedObjects,
+    digest,
+    object_name,
+)
+
+_FOLDER = "cw-snapshot/folder"
+"""The label by which a folder is listed. Its value is the digest of the folder's prefix."""
+_DATA = "document.json"
+
+
+class NoKubernetesServerError(ClusterStoreUnreachableError):
+    """The cluster's store is in Kubernetes, but this command runs in no pod, and the cluster file names no
+    server.
+
+    Fix: run it in an agent's pod, or add `server`, `authority` and `token_file` to `store.kubernetes`; see
+    docs/guides/kubernetes.md.
+    """
+
+    code = "no-kubernetes-server"
+
+
+class KubernetesStore(ClusterStore):
+    """The ConfigMaps and Leases of one namespace."""
+
+    shared = True
+
+    def __init__(self, api: KubernetesApi, namespace: str) -> None:
+        self.api = api
+        self._documents = NamespacedObjects(api, namespace, "ConfigMap")
+        self._leases = NamespacedObjects(api, namespace, "Lease")
+        self._holds = KubernetesHolds(self._leases)
+        self.name = self._documents.store
+
+    @classmethod
+    def of(cls, config: KubernetesConfig) -> KubernetesStore:
+        """Return the store that a cluster file names.
+
+        :raises NoKubernetesServerError: it names no server, and we run in no pod.
+        """
+        if server := config.server:
+            api = KubernetesApi(server.host, server.port, server.authority, server.token_file)
+            return cls(api, config.namespace)
+        try:
+            return cls(KubernetesApi.in_cluster(), config.namespace)
+        except NotInPodError as error:
+            raise NoKubernetesServerError(store="Kubernetes", why="no server is known") from error
+
+    def get(self, key: str) -> StoredDocument | None:
+        found = self._documents.get(object_name(check_key(key, document=True)))
+        return self._decoded(found) if found else None
+
+    def put(self, key: str, document: Document | None, version: str | None) -> str | None:
+        check_key(key, document=True)
+        if document is not None:
+            labels = {_FOLDER: digest(key[: key.rfind("/") + 1])}
+            data = {_DATA: encode_document(key, document)}
+            return self._documents.put(key, data, version, labels=labels).version
+        if version is not None:
+            self._documents.delete(key, version)
+        elif self._documents.get(object_name(key)):
+            raise StoreConflictError(key=key)
+        return None
+
+    def list(self, folder: str) -> dict[str, StoredDocument]:
+        listed = self._documents.select(_FOLDER, digest(folder_prefix(folder)))
+        # A copy that somebody has made under another name is not the key's document.
+        found = {one.key: one for one in listed if one.name == object_name(one.key)}
+        return readable_documents(sorted(found), lambda key: self._decoded(found[key]))
+
+    def hold(self, key: str, who: str = "") -> AbstractContextManager[Hold]:
+        return self._holds.hold(check_key(key, document=False), who or this_process())
+
+    def holder(self, key: str) -> str | None:
+        return self._holds.holder(check_key(key, document=False))
+
+    def health(self) -> StoreHealth:
+        try:
+            self._documents.try_out()
+            self._leases.try_out()
+        except ClusterStoreUnreachableError as error:
+            return StoreHealth(usable=False, summary=str(error.fields["why"]), failures=(str(error),))
+        return StoreHealth(usable=True, summary="the API server accepts ConfigMaps and Leases")
+
+    def _decoded(self, found: KubernetesObject) -> StoredDocument:
+        where = f"{found.key} (ConfigMap {found.name})"
+        return decode_document(str(found.content.get(_DATA, "")), where, found.version)

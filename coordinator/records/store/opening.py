@@ -1,0 +1,94 @@
+"""Choosing the store that the settings name. Quick to import: a back end is imported when it is chosen."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import suppress
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.config.cluster_file import (
+    ClusterFile,
+    ClusterFileError,
+    EtcdConfig,
+    KubernetesConfig,
+)
+from cw_snapshot.coordinator.config.input_files import CLUSTER
+from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.interface import ClusterStore
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.config.settings import Settings
+    from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+
+SHARED_MARK = "uses-cluster-store"
+"""An empty file in a state directory whose cluster file has named a shared store."""
+_opening = threading.Lock()
+
+
+def open_store(settings: Settings) -> ClusterStore:
+    """Return the store that the cluster file names, or else the state directory. A process gets the same
+    shared store for the same configuration. Nothing is asked of it yet.
+
+    :raises ClusterFileError: the cluster file can't be used, and may name a store. Taking the directory in
+        its place would give the cluster two truths.
+    """
+    if settings.cluster is None:
+        return DirectoryStore(settings.state_dir)
+    mark = settings.state_dir / SHARED_MARK
+    with _opening:
+        try:
+            config = _store_config(settings.cluster, _stamp(settings.cluster))
+        except ClusterFileError:
+            if os.path.exists(mark) or _mentions_store(settings.cluster):  # noqa: PTH110
+                raise
+            config = None
+        except UntrustedPathError:  # every command that needs a node refuses such a file
+            if os.path.exists(mark):  # noqa: PTH110
+                raise
+            config = None
+        if config is None:
+            return DirectoryStore(settings.state_dir)
+        with suppress(OSError):
+            mark.touch(mode=0o600, exist_ok=False)
+        return _shared_store(config)
+
+
+def kubernetes_api(settings: Settings) -> KubernetesApi | None:
+    """Return the client of the API server that has the cluster's store; None if that is not in Kubernetes."""
+    from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+
+    return store.api if isinstance(store := open_store(settings), KubernetesStore) else None
+
+
+def _stamp(path: Path) -> tuple[int, ...]:
+    """Return what changes when a file does."""
+    with suppress(OSError):
+        seen = path.stat()
+        return seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns
+    return ()
+
+
+@lru_cache(maxsize=8)
+def _store_config(path: Path, _version: tuple[int, ...]) -> EtcdConfig | KubernetesConfig | None:
+    return ClusterFile.load(path).store
+
+
+def _mentions_store(path: Path) -> bool:
+    with suppress(OSError):
+        return path.is_file() and b'"store"' in CLUSTER.read(path)
+    return False
+
+
+@cache
+def _shared_store(config: EtcdConfig | KubernetesConfig) -> ClusterStore:
+    if isinstance(config, KubernetesConfig):
+        from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+
+        return KubernetesStore.of(config)
+    from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
+
+    return EtcdStore(config)

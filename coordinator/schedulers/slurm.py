@@ -1,0 +1,163 @@
+"""Gets spare nodes for a job in a Slurm allocation: first the allocation's own idle nodes, then further nodes
+from its Slurm partition.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
+
+from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.coordinator.schedulers import slurm_client as client
+from cw_snapshot.coordinator.schedulers.plain import PlainScheduler, unfit_reason
+from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
+from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class AllocationUnusableError(CwError):
+    """Job {job} can't use Slurm job {number!r}: {why}.
+
+    Fix: requeue the batch job or submit it again, and it resumes from its newest snapshot. {otherwise}
+    """
+
+    code = "allocation-unusable"
+    exit_code = ExitCode.REFUSED
+
+
+class AllocationNotOwnedError(CwError):
+    """Job {job} belongs to {owner}, but Slurm job {number} to {other}, so we leave that allocation alone.
+
+    Fix: run jobs as the user who submits them. {otherwise}
+    """
+
+    code = "allocation-not-owned"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+class SlurmScheduler(Scheduler):
+    """Gets spare nodes from Slurm, and drains and releases the nodes that a job has left.
+
+    :param plain: the cluster file's node states and list of spares, which apply here too.
+    :param limit: how long a request may wait in Slurm's queue.
+    """
+
+    def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
+        self._plain, self._job, self._limit = plain, plain.job, limit
+        self._number = self._job.labels[slurm_allocation.JOB_LABEL]
+        self._added: list[str] = []
+        self._verified = False
+        """Whether the Slurm allocation named in the job's record has been seen to include one of the job's
+        nodes, which shows that the job really runs in it. This is remembered because a recovery may later
+        take all those nodes out of the allocation.
+        """
+
+    def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
+        states = self._plain.states(nodes)
+        try:
+            known = client.nodes()
+        except client.SlurmRefusedError as error:
+            if not any(state.off for node, state in states.items() if node in self._job.nodes):
+                raise
+            warn_once(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
+            return states
+        for node, state in states.items():
+            if (one := known.get(node)) and one.out_of_service:
+                states[node] = replace(state, draining=True, reason=state.reason or one.reason or one.state)
+        return states
+
+    def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
+        others = [node for node in idle if node not in self._job.nodes]
+        return self._acquire(count, others, self._plain.members.pool(), plan_only=plan_only)
+
+    def claim(self, nodes: Sequence[str]) -> None:
+        named = list(dict.fromkeys(nodes))
+        self._acquire(len(named), named, None, plan_only=False)
+
+    def release(self, nodes: Sequence[str]) -> None:
+        if added := [node for node in nodes if node in self._added]:
+            client.shrink(self._allocation()[0], added)
+
+    def leave(self, node: str, reason: str | None) -> None:
+        found, held = self._allocation()
+        if node not in held:  # Slurm has dropped it
+            return
+        one, mark = client.nodes().get(node), self._plain.states([node])[node]
+        withdrawn = one is not None and one.out_of_service
+        if reason is None and (mark.off or mark.draining):
+            reason = mark.reason  # or Slurm would give it to the next job
+        if reason is not None and not withdrawn:  # an administrator's reason stays
+            client.drain(node, reason)
+        if mark.off or node == found.batch_host:  # Slurm drops the first itself, and the job needs the second
+            return
+        # A healthy node that was swapped for the allocation's own spare is the next spare.
+        if self._added or withdrawn or reason is not None:
+            client.shrink(found, [node])
+
+    def _allocation(self) -> tuple[SlurmJob, list[str]]:
+        """Return the job's Slurm allocation and its nodes. The recorded Slurm job id comes from a user's
+        environment, so check that the allocation runs, has the same owner, and has held a node of the job.
+        """
+        if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
+            raise self._unusable("that is no job number")
+        found = client.job(f"--jobs={self._number}")
+        if (other := of_uid(found.uid)) != (owner := owner_of(self._job)):
+            raise AllocationNotOwnedError(
+                job=self._job.id,
+                owner=owner,
+                number=self._number,
+                other=other,
+                otherwise=client.WITHOUT_SLURM,
+            )
+        if found.state != "RUNNING":
+            raise self._unusable(f"it is {found.state}")
+        held = client.nodes_of(found)
+        if not self._verified and not set(held) & set(self._job.nodes):
+            raise self._unusable(f"it has {found.hostlist}, none of the job's nodes")
+        self._verified = True
+        return found, held
+
+    def _unusable(self, why: str) -> AllocationUnusableError:
+        return AllocationUnusableError(
+            job=self._job.id, number=self._number, why=why, otherwise=client.WITHOUT_SLURM
+        )
+
+    def _acquire(
+        self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
+    ) -> list[str]:
+        (found, held), known = self._allocation(), client.nodes()
+        if found.batch_host and self._plain.members.marks.state(found.batch_host).off:
+            raise self._unusable(f"its batch script has died with {found.batch_host}")
+        flaws = {
+            node: _unfit_in_slurm(known.get(node), found.partition)
+            or unfit_reason(node, state, None if node in held else pool)
+            for node, state in self._plain.states(offered).items()
+        }
+        fit = [node for node in offered if not flaws[node]]
+        own, outside = [n for n in fit if n in held][:count], [n for n in fit if n not in held]
+        if len(own) < count:  # also for a plan, and before anybody frees a node in vain
+            client.check_expansion(found)
+        if len(fit) < count:
+            raise NoSparesError.of(self._job.id, count, len(fit), flaws)
+        if plan_only or len(own) == count:
+            return [*own, *sorted(outside, key=lambda node: known[node].readiness(found.partition))][:count]
+        try:
+            added = client.expand(found, count - len(own), sorted(known.keys() - outside), self._limit)
+        except client.SlurmRefusedError as error:
+            error.evidence += [f"{node}: {known[node].state}" for node in outside[:10]]
+            raise
+        self._added += added
+        return own + added
+
+
+def _unfit_in_slurm(one: SlurmNode | None, partition: str) -> str:
+    """Return why Slurm can't give a node to a job of this partition, or "" if it can."""
+    if one is None or partition not in one.tiers:
+        return f"not in partition {partition}, and Slurm expands a job only within its partition"
+    if one.out_of_service or one.has("not_responding"):
+        return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
+    return ""
