@@ -16,6 +16,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
+from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
     ALWAYS_ON_FILE,
@@ -174,3 +175,12 @@ def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> Non
                     run.receivers.popitem()[1].close()
         if run.closed.wait(_RESTART_SECONDS):
             return
+
+
+HANDLERS = {
+    probes.PROBE_OPEN: open_run,
+    probes.PROBE_START: start_run,
+    probes.PROBE_READ: read_run,
+    probes.PROBE_STOP: stop_run,
+}
+"""For a running agent of 56b7c01c, which loads this file after an upgrade. Today's uses node/topics.py."""

@@ -208,3 +208,16 @@ def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.Repl
 def drop(_node: str, settings: Settings, question: JobQuestion) -> NoAnswer:
     drop_rescues(settings.state_dir, question["job"])
     return {}
+
+
+HANDLERS = {
+    asked.STATUS: status,
+    asked.RESCUE: rescue,
+    asked.SAVE: save,
+    asked.OFFER: offer,
+    asked.FETCH: fetch,
+    asked.REPLAY: replay,
+    asked.OUTCOME: outcome,
+    asked.DROP: drop,
+}
+"""For a running agent of 56b7c01c, which loads this file after an upgrade. Today's uses node/topics.py."""
