@@ -118,7 +118,7 @@ def test_variables_are_judged_as_nccl_has_read_them(
     usual = for_snapshots("job", 0, {})
     with rank(tmp_path, "2.30.7", "", usual | at_start) as status:
         status["settings"] = {} if as_read is None else usual | as_read
-        stale = Finding("nccl-environment", Severity.WARNING, "by /proc", f"pid {status['pid']}")
+        stale = Finding("nccl-environment", Severity.WARNING, "by /proc", pid=status["pid"])
         found = nccl_findings.before_teardown([stale], [status])
     assert [one.severity for one in found if one.code == "nccl-environment"] == (
         [severity] if severity else []
