@@ -39,7 +39,7 @@ class BusyError(CwError):
     exit_code = ExitCode.REFUSED
 
     def __init__(self, *, job: str, holder: str = "", evidence: Sequence[str] = ()) -> None:
-        """:param holder: who has the lock or the hold, as that process has described itself; "" if unknown."""
+        """:param holder: who has the lock or the hold, in that process's own words; "" if unknown."""
         super().__init__(job=job, evidence=[holder, *evidence] if holder else evidence)
         self.holder = holder
 
