@@ -6,13 +6,14 @@ micromamba fetches it from conda-forge once: about 160 MB, and 800 MB on disk.
 from __future__ import annotations
 
 import re
-import site
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import zstandard
 
+from cw_snapshot._system.native_folder import installed_native_folder
 from tests.containers.image import cached
 from tests.install.roots import run
 
@@ -20,9 +21,8 @@ PROJECT = Path(__file__).parents[2]
 VERSIONS = (PROJECT / "src/cw_snapshot/torch/_torch_versions.py").read_text()
 OLDEST, NEWEST = (re.findall(rf'{name} = "(.+)"', VERSIONS)[0] for name in ("OLDEST", "NEWEST"))
 LOOP = """
-import site, sys, time, warnings
-for folder in sys.argv[2:]:
-    site.addsitedir(folder)
+import sys, time, warnings
+sys.path += sys.argv[2:]  # last, so that this Python's own torch is used
 warnings.simplefilter("ignore")
 import torch, torch.distributed.checkpoint as dcp
 from cw_snapshot import CwError
@@ -77,7 +77,12 @@ def test_each_checkpoint_has_its_step_with_the_oldest_torch(tmp_path: Path) -> N
         )
 
     python = cached(f"has-{name}-mark", install).with_name(name) / "bin/python"
-    command = [python, "-c", LOOP, OLDEST, *site.getsitepackages()]
+    # As after `pip install --target`. That Python's current folder is first on its path.
+    (package := tmp_path / "cw_snapshot").mkdir()
+    for part in (*PROJECT.glob("src/cw_snapshot/*"), installed_native_folder()):
+        (package / part.name).symlink_to(part)
+    dependencies = Path(zstandard.__file__).parents[1]
+    command = [python, "-c", LOOP, OLDEST, dependencies]
     assert subprocess.check_output(command, cwd=tmp_path, text=True) == "save-failed\n"
 
 
