@@ -91,7 +91,7 @@ class Stream:
         eventually("both ends exit", lambda: self.check() or all(e.poll() == 0 for e in self.ends.values()))
         assert not self.fabric.violations()
         assert [self.fabric.get("*", left) for left in ("contexts", "qps", "cqs", "mrs")] == [0] * 4
-        return json.loads(self.ends[RECEIVER].communicate()[0])
+        return json.loads((self.folder / f"{RECEIVER}.report").read_text())
 
 
 @contextmanager
@@ -117,10 +117,11 @@ def stream(
     words = (*TRAFFIC, f"connections={connections}", f"devices={RAILS}", *options)
     try:
         for host, role, meeting in ((RECEIVER, "receive", folder), (SENDER, "send", detour or folder)):
-            with (folder / f"{host}.log").open("w") as log:
+            # The report lists every gap in the traffic. On a busy machine that is more than a pipe holds.
+            with (folder / f"{host}.log").open("w") as log, (folder / f"{host}.report").open("w") as report:
                 made.ends[host] = subprocess.Popen(
                     [*program, role, meeting, *words], env={**ours, **fabric.env(host), **settings},
-                    stdout=subprocess.PIPE, stderr=log, text=True,
+                    stdout=report, stderr=log, text=True,
                 )  # fmt: skip
         made.moves()
         yield made
@@ -128,7 +129,6 @@ def stream(
         for end in made.ends.values():
             end.kill()
             end.wait()
-            end.stdout.close()
 
 
 # The knob of the stand-in, and the values that are drawn for it.
