@@ -62,8 +62,11 @@ if has("no-port") and hook and rank:
     socket.create_server = fail
 samples = [torch.zeros(2) for _ in range(3000 * has("data-set"))]
 joined = model.join() if has("join") else contextlib.nullcontext()
+# Under join(), DDP replaces a tensor of its own in each step, which turns the hook off after 16 steps.
+# The ranks' inputs must end before that, or the uneven step would not meet the hook.
+last_step = 8 + rank if has("join") else 24
 with (out / f"losses.{rank}").open("w", buffering=1) as log, joined:
-    for step in range(1, 25 + rank * has("join")):
+    for step in range(1, last_step + 1):
         module.collector.reset()
         logits = model(torch.randn(700 if has("late-logits") else 8, 24))
         loss = logits.square().mean()
