@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
+from cw_snapshot.legacy.finding_texts import is_idle_connection
+
 NOT_RESTORABLE = "not-restorable"
 """The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
 _MAX_EVIDENCE = 3
@@ -93,7 +95,7 @@ def label(finding: Finding) -> str:
     """Return "note" or "warning" for a finding that is no refusal. Warnings are for what the user should act
     on.
     """
-    idle_connection = finding.code == TCP_OUTSIDE and not finding.fix  # a transfer in progress has a fix
+    idle_connection = finding.code == TCP_OUTSIDE and is_idle_connection(finding.fix)
     healthy = finding.code in _NOTES or idle_connection
     return "note" if healthy and finding.severity is Severity.WARNING else "warning"
 

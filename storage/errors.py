@@ -8,7 +8,7 @@ directory and a bucket alike.
 
 from __future__ import annotations
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 
 # --- damaged, foreign, incomplete -----------------------------------------------------------
 
@@ -23,6 +23,7 @@ class IntegrityError(CwError):
 
     code = "integrity"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.SNAPSHOT
 
 
 class ConfigDamagedError(IntegrityError):
@@ -34,6 +35,7 @@ class ConfigDamagedError(IntegrityError):
     """
 
     code = "config-damaged"
+    blames = Blame.STORE
 
 
 class SpareConfigError(IntegrityError):
@@ -43,6 +45,7 @@ class SpareConfigError(IntegrityError):
     """
 
     code = "spare-config"
+    blames = Blame.STORE
 
 
 class CommitDamagedError(IntegrityError):
@@ -70,6 +73,7 @@ class IndexDamagedError(IntegrityError):
     """
 
     code = "index-damaged"
+    blames = Blame.STORE
 
 
 class PackDamagedError(IntegrityError):
@@ -90,6 +94,7 @@ class KeyDamagedError(IntegrityError):
     """
 
     code = "key-damaged"
+    blames = Blame.STORE
 
 
 class TrashDamagedError(IntegrityError):
@@ -99,6 +104,7 @@ class TrashDamagedError(IntegrityError):
     """
 
     code = "trash-damaged"
+    blames = Blame.STORE
 
 
 class ChunkDamagedError(IntegrityError):
@@ -121,6 +127,7 @@ class ChunkMissingError(IntegrityError):
     """
 
     code = "chunk-missing"
+    blames = Blame.PERHAPS_SNAPSHOT
 
 
 class StreamMissingError(IntegrityError):
@@ -141,6 +148,7 @@ class ForeignObjectError(IntegrityError):
     """
 
     code = "foreign-object"
+    blames = Blame.STORE
 
 
 class UnsupportedFormatError(IntegrityError):
@@ -152,6 +160,7 @@ class UnsupportedFormatError(IntegrityError):
     """
 
     code = "unsupported-format"
+    blames = Blame.NODE
 
 
 class ObjectMissingError(IntegrityError):
@@ -180,6 +189,7 @@ class ObjectUnreadableError(IntegrityError):
     """
 
     code = "object-unreadable"
+    blames = Blame.STORE
 
 
 # --- keys -----------------------------------------------------------------------------------
@@ -194,6 +204,7 @@ class KeyNeededError(CwError):
 
     code = "key-needed"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.CALLER
 
 
 class WrongKeyError(CwError):
@@ -206,6 +217,7 @@ class WrongKeyError(CwError):
 
     code = "wrong-key"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.CALLER
 
 
 class NotEncryptedError(CwError):
@@ -217,6 +229,7 @@ class NotEncryptedError(CwError):
 
     code = "not-encrypted"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.CALLER
 
 
 class KeyNotFoundError(CwError):
@@ -530,6 +543,7 @@ class PruneRefusedError(IntegrityError):
     """
 
     code = "prune-refused"
+    blames = Blame.STORE
 
 
 class StoppedError(CwError):

@@ -76,6 +76,8 @@ class NodeUnreachableError(CwError):
 
     code = "node-unreachable"
     exit_code = ExitCode.ABORTED
+    timed_out = False
+    """Whether the call ran out of time, so that the agent may only be slow."""
 
 
 class NodeCertificateError(NodeUnreachableError):
@@ -311,7 +313,16 @@ class AgentClient:
         for pattern, why in _TLS_FAILURES.items():
             if re.search(pattern, details):
                 return NodeCertificateError(node=self.node, address=self.address, why=why)
-        return NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
+        unreachable = NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
+        unreachable.timed_out = (
+            call.code() is grpc.StatusCode.DEADLINE_EXCEEDED or "Deadline Exceeded" in details
+        )
+        return unreachable
+
+
+def is_too_old(error: CwError) -> bool:
+    """Return whether an agent's error only says that its release does not know the question."""
+    return error.code in (AgentTooOldError.code, "unknown-topic")
 
 
 def _failure_reason(details: str) -> str:

@@ -74,20 +74,37 @@ def settle(
         )
         if not jobs.shared:
             jobs.record_outcome(migration, outcome)
-        silent: list[str] = []
-        dead = set(assume_dead)
-        prepared, deadline = list(clients), time.monotonic() + patience.total_seconds()
-        while prepared and time.monotonic() < deadline:
-            answers = ask_all({n: partial(clients[n].settle, migration.operation, outcome) for n in prepared})
-            silent += [n for n, a in answers.items() if isinstance(a, CwError) and n not in assume_dead]
-            dead -= {n for n, a in answers.items() if not isinstance(a, CwError)}
-            if prepared := [n for n, a in answers.items() if not isinstance(a, CwError) and a.parked]:
-                time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
+        settled = _send_outcome(migration, outcome, clients, assume_dead, patience)
     with recording():
         if jobs.shared:
             jobs.record_outcome(migration, outcome)
-        if not silent and not prepared:
+        if not settled.waiting:
             jobs.close_migration(migration.job)
+    return settled
+
+
+def _send_outcome(
+    migration: OpenMigration,
+    outcome: MigrationOutcome,
+    clients: Mapping[str, AgentClient],
+    assume_dead: Collection[str],
+    patience: timedelta,
+) -> SettledMigration:
+    """Tell the nodes the outcome, again and again until each has applied it or `patience` is over."""
+    silent: list[str] = []
+    dead = set(assume_dead)
+    prepared = list(clients)
+    deadline = time.monotonic() + patience.total_seconds()
+    while prepared and time.monotonic() < deadline:
+        answers = ask_all(
+            {node: partial(clients[node].settle, migration.operation, outcome) for node in prepared}
+        )
+        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+        silent += [node for node in answers if node not in told and node not in assume_dead]
+        dead -= told.keys()
+        prepared = [node for node, answer in told.items() if answer.parked]
+        if prepared:
+            time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
     return SettledMigration(outcome, silent + prepared, sorted(dead))
 
 

@@ -13,6 +13,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases, start_checks
 from cw_snapshot.coordinator.cluster.agents import (
     CALL_TIMEOUT,
+    AgentClient,
     Cluster,
     NodeUnreachableError,
     answers_of,
@@ -34,7 +35,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
@@ -64,6 +65,8 @@ class ClusterJobRunsError(CwError):
 
     code = "cluster-job-runs"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class JobMayRunError(CwError):
@@ -186,8 +189,11 @@ def describe_nodes_patiently(
     """
 
     def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-        errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
-        late = [n for n, why in errors.items() if "Deadline Exceeded" in why and n not in assume_dead]
+        late = [
+            node
+            for node, answer in answers.items()
+            if isinstance(answer, NodeUnreachableError) and answer.timed_out and node not in assume_dead
+        ]
         signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
         return [node for node in late if signs[node] is ProbeResult.LISTENS]
 
@@ -342,11 +348,7 @@ def end(
     for node, answer in answers.items():
         trees |= dict.fromkeys((tree, node) for tree in _running_trees(answer))
     reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
-    ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
-    while left := [each for each in trees if each not in ends]:
-        with cluster.connect([node for _, node in left]) as clients:
-            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace, epoch=epoch) for t, n in left})
-        trees |= dict.fromkeys(_migrated_away(job, ends, reached))
+    ends = _end_trees(job, list(trees), cluster, reached, grace, epoch)
     silent = {node: end.message for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     settled = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
     for node in must_answer():
@@ -354,7 +356,7 @@ def end(
             why = answers.get(node)
             silent[node] = why.message if isinstance(why, CwError) else f"{node} has left the cluster"
     if silent:
-        ended = dict.fromkeys(node for _, node in trees if node not in silent)
+        ended = dict.fromkeys(node for _, node in ends if node not in silent)
         raise JobMayRunError(
             job=job,
             ended=", ".join(ended) or "no node",
@@ -362,6 +364,23 @@ def end(
             evidence=list(silent.values()),
         )
     return [(node, facts) for (_, node), facts in answers_of(ends).items()]
+
+
+def _end_trees(
+    job: str,
+    trees: Sequence[tuple[int, str]],
+    cluster: Cluster,
+    reached: Cluster,
+    grace: timedelta,
+    epoch: int,
+) -> dict[tuple[int, str], wire.JobFacts | CwError]:
+    """End these trees, each given with its node, and follow those that migrate meanwhile."""
+    ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
+    while trees:
+        with cluster.connect([node for _, node in trees]) as clients:
+            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace, epoch=epoch) for t, n in trees})
+        trees = _migrated_away(job, ends, reached)
+    return ends
 
 
 def _migrated_away(
@@ -453,29 +472,45 @@ def start(
             epoch = jobs.confirm(request.job, max(one.fence for one in facts.values()))
             for one in wanted.values():
                 one.epoch = epoch
-            starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
-            answers, still_held = {}, partial(jobs.confirm, request.job) if jobs.shared else None
-            try:
-                with leases.leased_start(
-                    record, with_witnesses_of(record, cluster).only(living), request.lease, still_held
-                ):
-                    jobs.save(record)
-                    answers = ask_all(starts)
-                    answers_of(answers)
-            except CwError:
-                started = [t for t, answer in answers.items() if not isinstance(answer, CwError)]
-                ends = {t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started}
-                ask_all({tree: partial(call, epoch=epoch) for tree, call in ends.items()})
-                raise
-            if request.lease:
-                try:
-                    record = jobs.update(record, lease=request.lease.total_seconds())
-                except ClusterStoreUnreachableError as error:
-                    error.evidence.append(
-                        "the job runs with its lease, but its record does not name the lease"
-                    )
-                    raise
-    return record
+            _start_trees(
+                record, wanted, clients, jobs, with_witnesses_of(record, cluster).only(living), request.lease
+            )
+            return _with_lease(jobs, record, request.lease) if request.lease else record
+
+
+def _start_trees(
+    record: ClusterJob,
+    requests: Mapping[str, wire.StartRequest],
+    clients: Mapping[str, AgentClient],
+    jobs: ClusterJobStore,
+    living: Cluster,
+    lease: timedelta | None,
+) -> None:
+    """Record the job, and start a tree on each of its nodes, or else on none."""
+    starts = {tree: partial(clients[node].start, requests[node]) for tree, node in enumerate(record.nodes)}
+    still_held = partial(jobs.confirm, record.id) if jobs.shared else None
+    answers: dict[int, wire.JobFacts | CwError] = {}
+    try:
+        with leases.leased_start(record, living, lease, still_held):
+            jobs.save(record)
+            answers = ask_all(starts)
+            answers_of(answers)
+    except CwError:
+        started = {tree: record.nodes[tree] for tree in answers if not isinstance(answers[tree], CwError)}
+        ends = {
+            tree: partial(clients[node].end, record.id, tree, timedelta(), epoch=requests[node].epoch)
+            for tree, node in started.items()
+        }
+        ask_all(ends)
+        raise
+
+
+def _with_lease(jobs: ClusterJobStore, record: ClusterJob, lease: timedelta) -> ClusterJob:
+    try:
+        return jobs.update(record, lease=lease.total_seconds())
+    except ClusterStoreUnreachableError as error:
+        error.evidence.append("the job runs with its lease, but its record does not name the lease")
+        raise
 
 
 def _start_request(

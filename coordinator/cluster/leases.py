@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.protocol.messages.records import lease_json
 from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry, UsageError
 
 PROTOCOL = 6
 """The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
@@ -61,6 +61,8 @@ class LeaseHeldError(CwError):
 
     code = "lease-held"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class NoLeaseError(CwError):
@@ -71,6 +73,8 @@ class NoLeaseError(CwError):
 
     code = "no-lease"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +301,21 @@ def start_guards(
     quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
+def _vacant_nodes(quorum: Quorum, nodes: Collection[str], own_restore: str) -> set[str]:
+    """Return those of these nodes that say that they have no tree of the job, and no other restore of it."""
+    asked = quorum.cluster.only(nodes)
+    with asked.connect(list(asked.nodes)) as clients:
+        answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
+    vacant = set()
+    for node, facts in answers.items():
+        if isinstance(facts, CwError):
+            continue
+        runs = facts.running_trees or quorum.job in facts.running_jobs
+        if not (runs or set(facts.restores) - {own_restore}):
+            vacant.add(node)
+    return vacant
+
+
 def _ended_guards(
     quorum: Quorum, replies: _Replies, incarnation: int, restore: str, dead: Collection[str]
 ) -> set[str]:
@@ -323,15 +342,7 @@ def _ended_guards(
         if lease.incarnation >= incarnation and lease.serial > fenced
     }
     gone = {guard for guard, held in holders.items() if held.node in dead and held.serial not in rivals}
-    asked = quorum.cluster.only(holders[guard].node for guard in live.keys() - gone)
-    with asked.connect(list(asked.nodes)) as clients:
-        answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
-    vacant = {
-        node
-        for node, facts in answers.items()
-        if not isinstance(facts, CwError)
-        and not (facts.running_trees or quorum.job in facts.running_jobs or set(facts.restores) - {restore})
-    }
+    vacant = _vacant_nodes(quorum, [holders[guard].node for guard in live.keys() - gone], restore)
     gone |= {guard for guard, held in holders.items() if held.node in vacant}
     if others := live.keys() - gone:
         evidence = [f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left" for g in others]

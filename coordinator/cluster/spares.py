@@ -13,7 +13,11 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
+from cw_snapshot.coordinator.cluster.loss.node_survey import (
+    NodeSurvey,
+    survey_nodes,
+    undecided_migration_nodes,
+)
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore

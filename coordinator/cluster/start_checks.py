@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, ask_all
+from cw_snapshot.coordinator.cluster.agents import AgentClient, ask_all, is_too_old
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -15,8 +15,6 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
-
-_TOO_OLD = ("unknown-topic", "agent-too-old")
 
 
 def findings(
@@ -42,7 +40,7 @@ def findings(
     for node, answer in ask_all({node: partial(ask, node) for node in trees}, only_reads=True).items():
         if not isinstance(answer, CwError):
             found += start_findings.from_record(answer["findings"], node)
-        elif answer.code not in _TOO_OLD:
+        elif not is_too_old(answer):
             raise answer
         elif request.strict or request.gpu:  # only then is there something that the user relies on
             what = "an agent is too old to check a start, so the job may be on TCP, or never be taken"

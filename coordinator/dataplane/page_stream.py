@@ -27,7 +27,7 @@ import zstandard
 
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection, frame_buffer
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 WINDOW = 4
@@ -70,6 +70,7 @@ class PageStreamError(CwError):
 
     code = "page-link"
     exit_code = ExitCode.ABORTED
+    blames = Blame.OTHER_NODE
 
 
 def batch_bytes_for(rate: float) -> int:

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.cluster.agents import (
     Cluster,
     NodeCertificateError,
     NodeUnreachableError,
+    is_too_old,
 )
 from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.diagnostics import node_checkups
@@ -37,7 +38,6 @@ EXPIRY_WARNING = timedelta(days=30)
 MAX_SKEW = timedelta(seconds=2)
 """A clock that NTP keeps is never off by this much."""
 _OURS = "this machine"
-_TOO_OLD = ("unknown-topic", "agent-too-old")
 _UPGRADE = "install the same version of cw-snapshot on all machines, and restart the agents"
 _SAME_REPOSITORY = "mount the same file system at that path on every node, or give each access to the bucket"
 _MOST_SHOWN = 8
@@ -162,7 +162,7 @@ def _versions(
     ours = version("cw-snapshot")
     for node, answer in asked.items():
         theirs = facts[node].version
-        if isinstance(answer, CwError) and answer.code in _TOO_OLD:
+        if isinstance(answer, CwError) and is_too_old(answer):
             what = "some agents are too old to check their expiry, clock, ports and repository"
             yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
         elif isinstance(answer, CwError):
@@ -214,7 +214,7 @@ def repository_findings(
 
 def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None:
     if isinstance(answer, CwError):
-        if answer.code in _TOO_OLD:
+        if is_too_old(answer):
             return None
         what, evidence = "a node can't reach the repository", error_reason(answer)
     elif answer["fingerprint"] != ours:

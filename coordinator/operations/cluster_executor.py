@@ -71,6 +71,7 @@ from cw_snapshot.coordinator.records.operation_records import last_durable_secon
 from cw_snapshot.coordinator.records.operations.recording import new_operation_id
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.legacy.finding_texts import connection_ends
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
@@ -530,11 +531,8 @@ def without_inner_connections(
         return f"{former.get(endpoint) or former.get(host, host)}:{port}"
 
     def ends(finding: FindingJson) -> tuple[str, str]:
-        """Return both ends of the connection that a finding is about. Its evidence text ends with `LOCAL ->
-        REMOTE` (snapshot/network/socket_peers.py).
-        """
-        words = finding["evidence"].split()
-        return words[-3], now(words[-1])
+        local, remote = connection_ends(finding["evidence"])
+        return local, now(remote)
 
     inner = {
         ends(finding) for found in findings.values() for finding in found if finding["code"] == TCP_OUTSIDE

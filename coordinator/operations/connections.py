@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd
 
 
@@ -21,6 +21,8 @@ class LateOutsideConnectionError(CwError):
 
     code = "late-outside-connection"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:

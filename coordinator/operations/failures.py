@@ -8,10 +8,7 @@ from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError, TakeAbortedError
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
-from cw_snapshot.errors import CwError, ExitCode
-
-SECONDARY_CODES = ("page-link", "move-called-off", "node-gave-up")
-"""Codes of errors that are only the consequence of another participant's error."""
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 
 class RestoreAbortedError(CwError):
@@ -22,6 +19,7 @@ class RestoreAbortedError(CwError):
 
     code = "restore-aborted"
     exit_code = ExitCode.ABORTED
+    blames = Blame.PERHAPS_SNAPSHOT
 
     def __init__(self, *, cause: str, fix: str = "", evidence: Sequence[str] = ()) -> None:
         """:param fix: the advice of the error that was the cause, if it has any."""
@@ -39,6 +37,8 @@ class RestoreInDoubtError(CwError):
 
     code = "restore-unsure"
     exit_code = ExitCode.ABORTED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
     @property
     def nodes(self) -> list[str]:
@@ -130,7 +130,7 @@ def migration_error(done: OperationResult) -> Exception:
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
         return done.raised
     # One participant's failure breaks its partner's page stream, and that may be reported first.
-    errors = sorted(done.errors.values(), key=lambda error: error.code in SECONDARY_CODES)
+    errors = sorted(done.errors.values(), key=lambda error: error.blames == Blame.OTHER_NODE)
     first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
     refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
     early = (Phase.PLAN, Phase.AHEAD, Phase.CUT, Phase.OPEN)

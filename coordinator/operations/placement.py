@@ -108,11 +108,9 @@ class Placement:
         aliases = {tuple(alias[:3]): alias[3] for alias in job.get("aliases", ())}
         ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.get("redirects", ())]
         used = {address for tree in self.trees for address in tree.own.values()}
-        # A connection that a restore's table redirected shows the dialled end, which no tree really has.
-        sockets = [socket for tree in old for socket in tree.sockets if socket["kind"] == "tcp"]
-        dialled = {socket["remote"] for socket in sockets} - {socket["local"] for socket in sockets}
-        listening = {int(one["local"].rpartition(":")[2]) for one in sockets if one["state"] == "listening"}
-        found, endpoints = [], dict(self.endpoints)
+        dialled, listening = _dialled_and_listening(old)
+        found = []
+        endpoints = dict(self.endpoints)
         for kind, address, port, then in (*ports, *job.get("aliases", ())):
             now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
             if now and kind == "tcp" and f"{address}:{port}" in dialled:
@@ -138,6 +136,39 @@ def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
     return [node for at, node in enumerate(nodes) for _ in range(few + (at < more))]
 
 
+def _dialled_and_listening(old: Sequence[OldTree]) -> tuple[set[str], set[int]]:
+    """Return the remote TCP ends that no tree has, and the ports on which a tree listens."""
+    # A connection that a restore's table redirected shows the dialled end, which no tree really has.
+    sockets = [socket for tree in old for socket in tree.sockets if socket["kind"] == "tcp"]
+    dialled = {socket["remote"] for socket in sockets} - {socket["local"] for socket in sockets}
+    listening = {int(one["local"].rpartition(":")[2]) for one in sockets if one["state"] == "listening"}
+    return dialled, listening
+
+
+def _translations(
+    old: Sequence[OldTree], placed: Sequence[PlacedTree], former: Mapping[str, str]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the new address for each old one, and the exceptions by ADDRESS:PORT: trees that have shared a
+    node may be on different ones now.
+    """
+    peers: dict[str, str] = {}
+    for tree in placed:
+        for address, now in tree.own.items():
+            peers.setdefault(address, now)
+    ports: dict[str, dict[str, str]] = {}
+    for tree, before in zip(placed, old, strict=True):
+        for socket in before.sockets:
+            host, _, port = socket["local"].rpartition(":")
+            if host in tree.own and tree.own[host] != peers[host]:
+                ports.setdefault(host, {})[port] = tree.own[host]
+    # A connection that the last restore's table redirected still shows the dialled address.
+    for address, then in former.items():
+        if address not in peers and then in peers:
+            peers[address], ports[address] = peers[then], ports.get(then, {})
+    endpoints = {f"{host}:{port}": now for host, moved in ports.items() for port, now in moved.items()}
+    return peers, endpoints
+
+
 def place(
     old: Sequence[OldTree],
     nodes: Sequence[str],
@@ -160,21 +191,7 @@ def place(
         PlacedTree(number, tree.node, node, _own(tree, interfaces[node], management.get(node, {})))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
-    peers: dict[str, str] = {}
-    for tree in placed:
-        for address, now in tree.own.items():
-            peers.setdefault(address, now)
-    ports: dict[str, dict[str, str]] = {}
-    for tree, before in zip(placed, old, strict=True):
-        for socket in before.sockets:
-            host, _, port = socket["local"].rpartition(":")
-            if host in tree.own and tree.own[host] != peers[host]:
-                ports.setdefault(host, {})[port] = tree.own[host]
-    # A connection that the last restore's table redirected still shows the dialled address.
-    for address, then in (former or {}).items():
-        if address not in peers and then in peers:
-            peers[address], ports[address] = peers[then], ports.get(then, {})
-    endpoints = {f"{host}:{port}": now for host, moved in ports.items() for port, now in moved.items()}
+    peers, endpoints = _translations(old, placed, former or {})
     kept = {a for node in nodes for a in _all(interfaces[node]) | _all(management.get(node, {}))}
     # A redirection affects the whole node, which must still reach the old one by its management address.
     kept |= {a for tree in old for a in _all(tree.management)}.difference(*(t.hosts("remote") for t in old))

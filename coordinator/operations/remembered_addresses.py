@@ -7,7 +7,7 @@ While another tree runs there they can't be redirected as a whole, because that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, pair_interfaces
@@ -47,6 +47,36 @@ def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
     return [one["local"] for one in sockets if one["kind"] == "tcp" and one["state"] == "listening"]
 
 
+def _nodes_by_address(nodes: Iterable[str], interfaces: Mapping[str, Interfaces]) -> dict[str, str]:
+    return {
+        address: node for node in nodes for addresses in interfaces[node].values() for address in addresses
+    }
+
+
+def _notes_on_later_nodes(
+    placement: Placement,
+    node_at: Mapping[str, str],
+    tree_at: Mapping[str, int],
+    noted: Collection[tuple[str, int]],
+    ports: Callable[[Iterable[int], str], set[int]],
+) -> list[str]:
+    """Warn of each listening tree whose last node, which was not its first, now runs another tree."""
+    nodes = [tree.node for tree in placement.trees]
+    passed_on = []
+    for address, now in placement.peers.items():
+        node = node_at.get(address)
+        tree = tree_at.get(now)
+        if not node or tree is None or now == address:
+            continue
+        if nodes[tree] != node and (node, tree) not in noted and ports([tree], now):
+            passed_on.append((node, tree))
+    return [
+        f"tree {tree} ran on {node} for a time: if it announced that address then, "
+        f"new connections to it now reach tree {nodes.index(node)}"
+        for node, tree in dict.fromkeys(passed_on)
+    ]
+
+
 def keep_remembered(
     placement: Placement, old: Sequence[OldTree], job: ClusterJobJson, interfaces: Mapping[str, Interfaces]
 ) -> Placement:
@@ -58,7 +88,7 @@ def keep_remembered(
     :param interfaces: of each new node.
     """
     nodes = [tree.node for tree in placement.trees]
-    node_at = {a: node for node in nodes for each in interfaces[node].values() for a in each}
+    node_at = _nodes_by_address(nodes, interfaces)
     tree_at = {now: tree.tree for tree in reversed(placement.trees) for now in tree.own.values()}
     listeners = [listeners_of(tree.sockets) for tree in old]
 
@@ -70,7 +100,8 @@ def keep_remembered(
             found |= listening_ports(listeners[tree], before)
         return found
 
-    former, redirects = dict(placement.former), {tuple(r[:3]): r[3] for r in placement.redirects}
+    former = dict(placement.former)
+    redirects = {tuple(r[:3]): r[3] for r in placement.redirects}
     kept: dict[tuple[str, int], set[int]] = {}
     shared: dict[tuple[str, int], set[int]] = {}
     for address, tree, now in _first_addresses(placement, old, job, interfaces, tree_at):
@@ -88,17 +119,7 @@ def keep_remembered(
                 redirects.setdefault(("tcp", address, port), last)
 
     notes = [_displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
-    passed_on = {
-        (node, left): None
-        for address, now in placement.peers.items()
-        if (node := node_at.get(address)) and now != address and (left := tree_at.get(now)) is not None
-        if nodes[left] != node and (node, left) not in kept and ports([left], now)
-    }
-    notes += [
-        f"tree {tree} ran on {node} for a time: if it announced that address then, "
-        f"new connections to it now reach tree {nodes.index(node)}"
-        for node, tree in passed_on
-    ]
+    notes += _notes_on_later_nodes(placement, node_at, tree_at, kept, ports)
     return replace(placement, former=former, redirects=[[*k, to] for k, to in redirects.items()], notes=notes)
 
 

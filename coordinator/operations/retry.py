@@ -7,37 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from cw_snapshot.coordinator.operations.failures import SECONDARY_CODES
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 _T = TypeVar("_T")
 
 ATTEMPTS = 4
 """The most attempts at a take or migration that fails for a transient reason. It is small, because each
 attempt may pause the job.
-"""
-TRANSIENT = frozenset(
-    {
-        "connection-in-transit",
-        "descriptors-cross",
-        "late-outside-connection",
-        "mapping-changed",
-        "mapping-missed",
-        "namespace-changed",
-        "not-accepted",
-        "pid-taken",
-        "shared-file-missed",
-        "stop-timeout",
-        "too-many-processes",
-        "tree-changed",
-        "untraceable-connection",
-    }
-)
-"""The codes of the errors after which a take or migration is tried again: they depend on what the job was
-doing at one instant, and leave it unharmed.
 """
 
 
@@ -67,10 +46,14 @@ class Attempt:
         ):
             return None
         causes = [*done.errors.values(), *([done.raised] if done.raised else [])]
-        causes = [c for c in causes or [error] if not isinstance(c, CwError) or c.code not in SECONDARY_CODES]
+        causes = [cause for cause in causes or [error] if not _follows_another(cause)]
         found = [cause for one in causes if (cause := _transient(one))]
         unharmed = error.exit_code in (ExitCode.ABORTED, ExitCode.LOST) and error.code != "job-ended"
         return found[0] if unharmed and found and len(found) == len(causes) else None
+
+
+def _follows_another(error: BaseException) -> bool:
+    return isinstance(error, CwError) and error.blames == Blame.OTHER_NODE
 
 
 def _transient(error: BaseException | None) -> CwError | None:
@@ -78,7 +61,7 @@ def _transient(error: BaseException | None) -> CwError | None:
     that says what became of the job.
     """
     while isinstance(error, CwError):
-        if error.code in TRANSIENT:
+        if error.retry == Retry.AT_ONCE:
             return error
         error = (
             None if error.__cause__ is error else error.__cause__

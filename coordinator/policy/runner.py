@@ -127,6 +127,18 @@ class RunnerDeps:
 
 
 @dataclass(slots=True)
+class _TaskPlan:
+    """What one look at the running jobs has found, by job."""
+
+    schedules: dict[str, dict[str, Any]]
+    """What the status page shows; empty for a job that is no longer protected."""
+    jobs: dict[PolicyTask, dict[str, ScheduledJob]] = field(
+        default_factory=lambda: {task: {} for task in PolicyTask}
+    )
+    obstacles: dict[str, list[Obstacle]] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
 class PolicyRunner:
     """The daemon that takes, verifies, drills, recovers and migrates jobs according to one policy file.
 
@@ -326,45 +338,77 @@ class PolicyRunner:
         own = self.deps.state_store.documents
         led = self.deps.election.documents if self.deps.election else own
         shared = led if led and led.term else None
+        # The jobs in the cluster's store are the leader's alone.
         jobs = [job for job in jobs if shared or not job.shared]
         handed_over = {name for name in before if not shared and self._saved_in[name].documents.term}
         self._rules = assign_rules(self._document, jobs)
-        watched: dict[PolicyTask, dict[str, ScheduledJob]] = {task: {} for task in PolicyTask}
-        schedules: dict[str, dict[str, Any]] = {name: {} for name in before - handed_over}
-        obstacles: dict[str, list[Obstacle]] = {}
+        plan = _TaskPlan(schedules={name: {} for name in before - handed_over})
         for job in jobs:
-            if rules := self._rules.get(job.id):
-                obstacles[job.id] = obstacles_of_kind(job, rules) + same_step_obstacles(job, rules)
-                for obstacle in obstacles[job.id]:
-                    log(f"{job.id}: warning: {obstacle}")
-                with isolate_job_errors(job.id, log):
-                    self._load_state(job.id, shared if shared and job.shared else own, now)
-                    for obstacle in obstacles[job.id]:
-                        if self.deps.healer and obstacle not in self._job_states[job.id].stats.obstacles:
-                            self.deps.healer.pods.report_obstacle(job, f"{job.id}: {obstacle}")
-                    tasks = self._tasks_of(job, rules, now)
-                    schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
-                    for task, one in tasks.items():
-                        watched[task][job.id] = one
-        applied = rules_of(self._document) if shared else self._rules  # a leader prunes for all runners
-        if led and self._document.prune and (keeping := [r for r in applied.values() if r.retention]):
-            self._load_state(REPOSITORY, shared or own, now)
+            if job.id in self._rules:
+                self._plan_job(plan, job, shared if shared and job.shared else own, now, log)
+        if led and self._document.prune:
+            self._plan_prune(plan, shared or own, now, for_all_runners=bool(shared))
+        self._apply_plan(plan, before, now, log)
+        for name in sorted(before - set(self._tables[PolicyTask.TAKE].jobs) - handed_over):
+            self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")
+        self._forget_unused_jobs()
+
+    def _plan_job(
+        self,
+        plan: _TaskPlan,
+        job: RunningJob,
+        documents: PolicyStateStorage,
+        now: Instant,
+        log: Callable[[str], None],
+    ) -> None:
+        rules = self._rules[job.id]
+        obstacles = obstacles_of_kind(job, rules) + same_step_obstacles(job, rules)
+        plan.obstacles[job.id] = obstacles
+        for obstacle in obstacles:
+            log(f"{job.id}: warning: {obstacle}")
+        with isolate_job_errors(job.id, log):
+            self._load_state(job.id, documents, now)
+            for obstacle in obstacles:
+                if self.deps.healer and obstacle not in self._job_states[job.id].stats.obstacles:
+                    self.deps.healer.pods.report_obstacle(job, f"{job.id}: {obstacle}")
+            tasks = self._tasks_of(job, rules, now)
+            plan.schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
+            for task, scheduled in tasks.items():
+                plan.jobs[task][job.id] = scheduled
+
+    def _plan_prune(
+        self, plan: _TaskPlan, documents: PolicyStateStorage, now: Instant, *, for_all_runners: bool
+    ) -> None:
+        """Plan an hourly prune, if any policy deletes snapshots."""
+        applied = rules_of(self._document) if for_all_runners else self._rules
+        if keeping := [rules for rules in applied.values() if rules.retention]:
+            self._load_state(REPOSITORY, documents, now)
             self._rules[REPOSITORY] = keeping[0]
             hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
-            watched[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
+            plan.jobs[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
+
+    def _apply_plan(
+        self, plan: _TaskPlan, before: set[str], now: Instant, log: Callable[[str], None]
+    ) -> None:
+        """Fill the queues, and save the schedules that have changed.
+
+        :param before: the jobs that had takes planned until now.
+        """
         for task, table in self._tables.items():
             last_runs = {job: m.last_runs[task] for job, m in self._job_states.items() if task in m.last_runs}
-            table.set_jobs(watched[task], last_runs, now, log)
-        after = set(self._tables[PolicyTask.TAKE].jobs)
-        for name in sorted(after - before):
+            table.set_jobs(plan.jobs[task], last_runs, now, log)
+        new = set(self._tables[PolicyTask.TAKE].jobs) - before
+        for name in sorted(new):
             self.deps.log(f"{name}: protected by policy {self._rules[name].policy}")
-        for name, schedule in schedules.items():
-            stats, current = self._job_states[name].stats, (schedule, obstacles.get(name, []))
-            if (name in after and name not in before) or (stats.schedule, stats.obstacles) != current:
-                stats.schedule, stats.obstacles = current
+        for name, schedule in plan.schedules.items():
+            stats = self._job_states[name].stats
+            obstacles = plan.obstacles.get(name, [])
+            if name in new or stats.schedule != schedule or stats.obstacles != obstacles:
+                stats.schedule = schedule
+                stats.obstacles = obstacles
                 self._save(name, now)
-        for name in sorted(before - after - handed_over):
-            self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")
+
+    def _forget_unused_jobs(self) -> None:
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
         self._job_states = {job: job_state for job, job_state in self._job_states.items() if job in used}
         self._saved_in = {job: self._saved_in[job] for job in self._job_states}

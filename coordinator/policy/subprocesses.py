@@ -69,11 +69,8 @@ class CommandResult:
         return "; ".join(lines) or f"exit status {self.code}"
 
     @property
-    def message_with_fix(self) -> str:
-        """Return the failed command's error message, followed by its advice on how to fix the error, if it
-        gave any.
-        """
-        return f"{self.message} Fix: {fix}" if (fix := self.document.get("fix")) else self.message
+    def fix(self) -> str:
+        return str(self.document.get("fix") or "")
 
 
 class _OutputCollector(asyncio.SubprocessProtocol):

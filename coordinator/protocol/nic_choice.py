@@ -164,6 +164,10 @@ class QuiesceRounds:
             )
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
+        return self._replies(reports, self._bindings())
+
+    def _bindings(self) -> dict[str, BindReply]:
+        """Return the NIC that each participant's groups have found to work."""
         replies: dict[str, BindReply] = {
             participant: {"step": QuiesceStep.BIND, "values": [group.nic for group in groups]}
             for participant, groups in self._groups.items()
@@ -173,7 +177,7 @@ class QuiesceRounds:
             "avoided": [fault for ring in self._rings for fault in ring.faults][:_MAX_REASONS],
             "unchecked": [name for ring in self._rings for name in ring.unchecked][:_MAX_REASONS],
         }
-        return self._replies(reports, replies)
+        return replies
 
     def _begin(self, reports: Mapping[str, QuiesceReport]) -> None:
         unchecked = {}

@@ -133,15 +133,7 @@ class QuiesceSearch:
         lagging = unreached_targets(self._targets, statuses)
         if partial or any(lagging) or any(status["busy"] for status in statuses):
             return QuiesceStep.TARGET, lagging
-        ids = {c["id"]: c.get("fresh", "") for status in statuses for c in status["comms"] if c["rank"] == 0}
-        if not all(ids.values()):
-            return QuiesceStep.PREPARE, []
-        # A rank that connects its peers in UP would wait in vain for one with an older library.
-        connects: list[bool] = [status.get("connects", False) for status in statuses]
-        how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
-        # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
-        orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
-        return QuiesceStep.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]
+        return _prepare_or_arm(statuses)
 
     def _try_again(self) -> Literal[QuiesceStep.RETRY, QuiesceStep.FAIL]:
         if self._tries == _TRIES:
@@ -161,3 +153,16 @@ class QuiesceSearch:
             ]
             found += [f"{who} is inside an NCCL call or group"] * status["busy"]
         return found[:_MAX_REASONS]
+
+
+def _prepare_or_arm(statuses: Sequence[RankStatus]) -> tuple[RankStep, Sequence[Mapping[str, int | str]]]:
+    """Return the next step for ranks that all stand at the quiesce point."""
+    ids = {c["id"]: c.get("fresh", "") for status in statuses for c in status["comms"] if c["rank"] == 0}
+    if not all(ids.values()):
+        return QuiesceStep.PREPARE, []
+    # A rank that connects its peers in UP would wait in vain for one with an older library.
+    connects: list[bool] = [status.get("connects", False) for status in statuses]
+    how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
+    # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
+    orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
+    return QuiesceStep.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]

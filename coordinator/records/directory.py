@@ -12,7 +12,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -37,6 +37,8 @@ class BusyError(CwError):
 
     code = "busy"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
     def __init__(self, *, job: str, holder: str = "", evidence: Sequence[str] = ()) -> None:
         """:param holder: who has the lock or the hold, in that process's own words; "" if unknown."""
@@ -73,6 +75,7 @@ class StateDamagedError(CwError):
 
     code = "state-damaged"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.NODE
 
 
 def make_private_dir(folder: Path) -> Path:

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.liveness import is_our_pid_namespace, process_alive
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
 
@@ -56,6 +56,8 @@ class JobBeingRestoredError(CwError):
 
     code = "job-is-restored"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 def operations_dir(state_dir: Path) -> Path:

@@ -8,31 +8,28 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked_off
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import same_step, topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, RollbackOrder, RollbackQuestion
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.recovery.container_loss import (
-    ContainerLoss,
-    ContainerTree,
-    assess_containers,
-    choose_replacements,
-)
-from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError, doubts_of_kubernetes
+from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError
 from cw_snapshot.coordinator.recovery.same_step import RESCUE_LIMIT, SameStepRecovery, SameStepReport
-from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 _SHOWN = 8
 
@@ -46,6 +43,8 @@ class SurvivorsCannotStayError(CwError):
 
     code = "containers-cannot-stay"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class NoReplacementContainerError(CwError):
@@ -57,6 +56,8 @@ class NoReplacementContainerError(CwError):
 
     code = "no-replacement-container"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class RollbackFailedError(CwError):
@@ -69,23 +70,35 @@ class RollbackFailedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ContainerSurvey:
     """What the nodes say of one owner's job in containers."""
 
-    loss: ContainerLoss | None
-    seen: list[ContainerTree]
+    job: JobSurvey
     waiting: list[Standby]
     awake: list[str]
     silent: list[str]
     errors: dict[str, CwError]
     migrating: bool
-    stopped: bool
-    """Whether a user has stopped the incarnation of `loss`."""
+    stopped_up_to: int
+    """The incarnation that a user has stopped; -1 if none."""
     unused: int
     """An incarnation number above those of the job's records on the nodes that have answered."""
     rescuing: bool = False
     """Whether a standby is rescuing the survivors."""
+
+    @property
+    def seen(self) -> Sequence[TreeRecord]:
+        return self.job.trees
+
+    @cached_property
+    def loss(self) -> JobAssessment | None:
+        """The job's state before any proof is looked for; None if no container with a tree is left."""
+        return assess(self.job) if any(tree.has_container for tree in self.seen) else None
+
+    @property
+    def stopped(self) -> bool:
+        return self.loss is not None and self.stopped_up_to >= self.loss.incarnation
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,31 +121,42 @@ class ContainerRollback:
 
     def survey(self, without: Sequence[str] = ()) -> ContainerSurvey:
         """Ask all nodes but those that are known to be off, and those in `without`."""
-        marks = Membership.of(self.settings).marks
-        asked = [node for node in self.cluster.nodes if node not in without and not marks.is_off(node)]
-        with self.cluster.connect(asked) as clients:
+        skipped = {*without, *marked_off(self.settings, self.cluster.nodes)}
+        with self.cluster.connect([node for node in self.cluster.nodes if node not in skipped]) as clients:
             questions = {node: (client, JobQuestion(job=self.job)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
         told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-        records = (ContainerTree(node, **one) for node, answer in told.items() for one in answer["trees"])
-        seen = [one for one in records if one.owner == self.owner]
-        standbys = (Standby.from_json(one) for answer in told.values() for one in answer["waiting"])
-        silent, known = [node for node in self.cluster.nodes if node not in told], self.jobs.find(self.job)
-        hosts = None
-        if known and self.jobs.shared and not self.jobs.outage(self.job):
-            hosts = [node for node in dict.fromkeys(nodes_that_may_run(self.jobs, known)) if node not in told]
-        loss = assess_containers(self.trees, seen, silent, hosts=hosts, declared=self.declared)
+        known = self.jobs.find(self.job)
+        standbys = [Standby.from_json(entry) for answer in told.values() for entry in answer["waiting"]]
         return ContainerSurvey(
-            loss,
-            seen,
-            [one for one in standbys if (one.target.owner, one.trees) == (self.owner, self.trees)],
-            list(told),
-            silent,
-            {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
-            any(answer["migrating"] for answer in told.values()),
-            bool(loss and known and known.stop_asked and known.incarnation >= loss.incarnation),
-            max((answer["unused"] for answer in told.values()), default=0),
-            any(answer.get("rescuing") for answer in told.values()),
+            job=self._job_survey(told, known),
+            waiting=list(filter(self._waits_for_job, standbys)),
+            awake=list(told),
+            silent=[node for node in self.cluster.nodes if node not in told],
+            errors={node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
+            migrating=any(answer["migrating"] for answer in told.values()),
+            stopped_up_to=known.incarnation if known and known.stop_asked else -1,
+            unused=max((answer["unused"] for answer in told.values()), default=0),
+            rescuing=any(answer.get("rescuing") for answer in told.values()),
+        )
+
+    def _waits_for_job(self, standby: Standby) -> bool:
+        return standby.target.owner == self.owner and standby.trees == self.trees
+
+    def _job_survey(
+        self, told: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
+    ) -> JobSurvey:
+        records = [TreeRecord(node, **entry) for node, answer in told.items() for entry in answer["trees"]]
+        # Only a record in a shared store can't be out of date. Without one, any node may run the job.
+        hosts_known = known is not None and self.jobs.shared and not self.jobs.outage(self.job)
+        hosts = nodes_that_may_run(self.jobs, known) if hosts_known else self.cluster.nodes
+        return JobSurvey(
+            JobKind.of_containers(self.owner),
+            self.trees,
+            trees=[record for record in records if record.owner == self.owner],
+            silent={node: SilentNode() for node in hosts if node not in told},
+            hosts_known=hosts_known,
+            order=self.declared,
         )
 
     def plan(self, found: ContainerSurvey) -> dict[int, Standby]:
@@ -143,7 +167,7 @@ class ContainerRollback:
         """
         if (loss := found.loss) is None:
             raise SurvivorsCannotStayError(job=self.job, evidence=["none is left that has run it"])
-        self._require_proof(found, loss.suspects)
+        self._require_proof(found)
         faults = [f"rank {one.tree} has exited with {one.exit_code} on {one.node}" for one in loss.ended]
         faults += [
             f"rank {tree} on {one.node} has " + (f"--nnodes {one.trees}" if one.standby else "no --stay")
@@ -154,29 +178,34 @@ class ContainerRollback:
             raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_SHOWN])
         chosen = choose_replacements(loss, found.waiting)
         if lacking := [str(tree) for tree in loss.lost if tree not in chosen]:
+            slurm_job = _slurm_job(loss)
             foreign = [
-                f"rank {one.tree} on {one.node} waits in Slurm job {other}; the job runs in {loss.slurm_job}"
+                f"rank {one.tree} on {one.node} waits in Slurm job {other}; the job runs in {slurm_job}"
                 for one in found.waiting
-                if (other := one.other_slurm_job(loss.slurm_job))
+                if (other := one.other_slurm_job(slurm_job))
             ]
             raise NoReplacementContainerError(
                 job=self.job, ranks=", ".join(lacking[:_SHOWN]), evidence=foreign[:_SHOWN]
             )
         return chosen
 
-    def _require_proof(self, found: ContainerSurvey, suspects: Sequence[str]) -> None:
-        marks = Membership.of(self.settings).marks
-        doubted = [node for node in suspects if not marks.is_off(node)]
-        if self.lease:
-            doubted = [node for node in doubted if not self.lease.has_run_out_on(node, self.cluster)]
-        doubts = doubts_of_kubernetes(self.settings, self.owner, doubted, found.awake)
-        if doubted := [node for node in doubted if doubts.get(node) != ""]:
-            evidence = [found.errors[node].message for node in doubted if node in found.errors]
-            evidence += [f"{node}: {doubts[node]}" for node in doubted if node in doubts]
+    def _require_proof(self, found: ContainerSurvey) -> None:
+        off = marked_off(self.settings, found.job.silent)
+        silent = {
+            node: SilentNode(
+                marked_off=node in off,
+                lease_over=bool(self.lease and self.lease.has_run_out_on(node, self.cluster)),
+            )
+            for node in found.job.silent
+        }
+        survey, doubts = ask_kubernetes(replace(found.job, silent=silent), self.settings, found.awake)
+        if unproven := assess(survey).unproven:
+            evidence = [found.errors[node].message for node in unproven if node in found.errors]
+            evidence += [f"{node}: {doubt}" for node, doubt in doubts.items()]
             raise DeathUnprovenError(
                 job=self.job,
-                nodes=", ".join(doubted),
-                options=" ".join(f"--assume-dead {node}" for node in doubted),
+                nodes=", ".join(unproven),
+                options=" ".join(f"--assume-dead {node}" for node in unproven),
                 evidence=evidence[:_SHOWN],
             )
 
@@ -247,16 +276,20 @@ class ContainerRollback:
             raise
         self.end_survivors(found, self.rescue_survivors(found, snapshot))
 
-    def await_restore(self, before: ContainerSurvey, first_node: str) -> list[ContainerTree]:
+    def await_restore(
+        self, before: ContainerSurvey, first_node: str, ended: int | None = None
+    ) -> list[TreeRecord]:
         """Wait until the job's containers have restored it, and return its new trees in order.
 
+        :param ended: the incarnation that was ended, if not that of `before`.
         :raises RollbackFailedError: a container has given up, or no restore has been seen for too long.
         """
         assert before.loss is not None
+        ended = before.loss.incarnation if ended is None else ended
         deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
         while time.monotonic() < deadline:
             found = self.survey(without=before.silent)
-            new = {one.tree: one for one in found.seen if one.incarnation > before.loss.incarnation}
+            new = {one.tree: one for one in found.seen if one.incarnation > ended}
             if self.is_restoring(found):
                 deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
             elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
@@ -267,8 +300,8 @@ class ContainerRollback:
         raise RollbackFailedError(job=self.job, node=first_node)
 
     def await_replay(
-        self, before: ContainerSurvey, trees: list[ContainerTree]
-    ) -> tuple[list[ContainerTree], SameStepReport]:
+        self, before: ContainerSurvey, trees: list[TreeRecord]
+    ) -> tuple[list[TreeRecord], SameStepReport]:
         """Wait for the outcome of the replay that tree 0's standby leads. Return it with the job's trees,
         which are new ones if the replay has ended in another rollback.
 
@@ -292,5 +325,28 @@ class ContainerRollback:
             loss = replace(self, declared=None).survey(without=before.silent).loss
             if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):
                 return trees, SameStepReport(**report)
-            ended = replace(loss, incarnation=trees[0].incarnation)
-            trees = self.await_restore(replace(before, loss=ended), node)
+            trees = self.await_restore(before, node, ended=trees[0].incarnation)
+
+
+def _slurm_job(loss: JobAssessment) -> str:
+    """Return the Slurm job that the survivors run in; empty if there is none."""
+    return min((tree.slurm_job for tree in loss.survivors.values() if tree.slurm_job), default="")
+
+
+def choose_replacements(loss: JobAssessment, waiting: Sequence[Standby]) -> dict[int, Standby]:
+    """Return a standby for as many of the lost trees as have one: that of its rank, or else a spare. All who
+    see the same standbys choose the same.
+    """
+    broken = (loss.order or {}).get("broken", ())
+    allowed = (loss.order or {}).get("spares", ())
+    slurm_job = _slurm_job(loss)
+    free = [
+        standby
+        for standby in waiting
+        if standby.node not in broken and not standby.other_slurm_job(slurm_job)
+    ]
+    free.sort(key=lambda standby: (standby.tree, standby.node, standby.target.key))
+    by_rank = {standby.tree: standby for standby in reversed(free)}
+    spares = (standby for standby in free if standby.spare and (not allowed or standby.node in allowed))
+    chosen = {tree: by_rank.get(tree) or next(spares, None) for tree in loss.lost}
+    return {tree: standby for tree, standby in chosen.items() if standby}

@@ -1,7 +1,6 @@
-"""The failure detector: finds what a job has lost, and declares an unreachable node dead once there is proof.
+"""The failure detector of `recover`: surveys a job until it is whole, or its silent nodes are proven dead.
 
-Proof is one of: the scheduler says that the node is off, the user passes --assume-dead, or the job's lease
-has expired.
+`cluster/loss` decides; this gathers what that needs.
 """
 
 from __future__ import annotations
@@ -17,22 +16,32 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
-from cw_snapshot.coordinator.cluster.lost_trees import JobLoss, assess_loss, is_outdated, reconstruct_job
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
+from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked_off
+from cw_snapshot.coordinator.cluster.loss.node_survey import (
+    NodeSurvey,
+    loss_causes,
+    survey_nodes,
+    undecided_migration_nodes,
+)
+from cw_snapshot.coordinator.cluster.loss.proofs import Proof, SilentNode
+from cw_snapshot.coordinator.cluster.loss.trees import is_outdated, reconstruct_job
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
-BY_LEASE = "lease"
+_REPORTED_AS = {
+    Proof.MARKED_OFF: "scheduler",
+    Proof.KUBERNETES: "scheduler",
+    Proof.DECLARED: "assumed",
+    Proof.LEASE: "lease",
+}
 
 
 class DeathUnprovenError(CwError):
@@ -43,21 +52,43 @@ class DeathUnprovenError(CwError):
 
     code = "death-unproven"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)
 class NodeLossReport:
     """The trees that a job has lost, and the proof that their nodes are dead."""
 
-    loss: JobLoss
+    job: ClusterJob
     survey: NodeSurvey
-    proofs: dict[str, str]
-    """By node name, the proof that an unreachable node is dead: `scheduler` (the scheduler reports it as
-    off), `assumed` (the user passed --assume-dead), or `lease`. The last holds only after the witnesses have
-    been told to stop renewing the job's lease, and it has expired.
-    """
-    lease: leases.LeaseStatus | None
+    loss: JobAssessment
+    lease: leases.LeaseStatus | None = None
     at: float = field(default_factory=time.time)
+    causes: dict[str, str] = field(default_factory=dict)
+    """A key of `wording.LOSS_CAUSES` for each node that lacks its tree."""
+
+    @property
+    def reported_proofs(self) -> dict[str, str]:
+        """The proof for each dead node, as `recover --json` names it."""
+        return {node: _REPORTED_AS[proof] for node, proof in self.loss.proofs.items()}
+
+    @property
+    def dead_by_lease(self) -> list[str]:
+        """The nodes that are dead only after the witnesses have ended the job's lease, and it has expired."""
+        return [node for node, proof in self.loss.proofs.items() if proof is Proof.LEASE]
+
+    @property
+    def nodes_of_lost_trees(self) -> list[str]:
+        return list(dict.fromkeys(self.job.nodes[tree] for tree in self.loss.lost))
+
+    @property
+    def trees_out_of_reach(self) -> list[int]:
+        """The trees whose leases must expire before the job is restored."""
+        nodes = self.job.nodes
+        # A node that the job's record does not name may run any tree.
+        any_tree = any(node not in nodes for node in self.dead_by_lease)
+        return [tree for tree, node in enumerate(nodes) if any_tree or node in self.loss.suspects]
 
 
 @dataclass(slots=True)
@@ -79,80 +110,84 @@ class FailureDetector:
 
         :raises DeathUnprovenError: that has not happened within `limit`.
         """
-        begun, last_logged = time.monotonic(), ""
+        begun = time.monotonic()
+        last_logged = ""
         while True:
             found = self._probe_nodes(time.monotonic() - begun)
-            if not (open_ := [node for node in found.loss.suspects if node not in found.proofs]):
+            if not (unproven := found.loss.unproven):
                 return found
+            nodes = ", ".join(unproven)
             typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
-            options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *open_) if n not in typos)
+            options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *unproven) if n not in typos)
             why = f"the scheduler does not say that it is off, and {_why_no_lease_proof(found)}"
-            why += f"; the cluster has no node {', '.join(typos)}" if typos else ""
+            if typos:
+                why += f"; the cluster has no node {', '.join(typos)}"
             if time.monotonic() - begun >= limit.total_seconds():
-                evidence = [*(e.message for n, e in found.survey.errors.items() if n in open_), why]
-                raise DeathUnprovenError(
-                    job=self.job, nodes=", ".join(open_), options=options, evidence=evidence
-                )
-            if last_logged != (
-                last_logged := f"waiting for {', '.join(open_)}: {why}. If it is off, add {options}"
-            ):
-                self.log(last_logged)
+                errors = [error.message for node, error in found.survey.errors.items() if node in unproven]
+                raise DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*errors, why])
+            line = f"waiting for {nodes}: {why}. If it is off, add {options}"
+            if line != last_logged:
+                self.log(line)
+            last_logged = line
             time.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - time.time()))
 
     def _probe_nodes(self, waited: float) -> NodeLossReport:
+        """Survey the job once.
+
+        :param waited: for how many seconds it has been waiting for proof.
+        """
+        job, off, found = self._ask_nodes()
+        lease = self._read_lease(job, found)
+        migrating = undecided_migration_nodes(self.jobs, self.job)
+        others = migrating
+        if job is None or self._is_outdated(job, found, migrating):
+            job = self._reconstruct(found, lease)
+            off = self._nodes_off(job)
+            others = list(self.cluster.nodes)  # without its record, the job may be anywhere
+        found.raise_agent_errors(job.nodes)
+        if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
+            lease = None  # of another run
+
+        survey = JobSurvey.of_record(job, found.seen, found.awake, others)
+        silent = {
+            node: SilentNode(marked_off=node in off, declared_dead=node in self.assume_dead)
+            for node in survey.silent
+        }
+        survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migrating))
+        if wants_same_step(job.labels) and not (job.stopped or job.stop_asked or assess(survey).lost):
+            survey = replace(survey, refusing=refusing_trees(job, self.cluster))
+        survey, _ = ask_kubernetes(survey, self.settings, found.awake)
+        if lease:
+            paused_past_lease = bool(migrating) and waited > lease.term.total_seconds()
+            survey = replace(survey, lease_left=lease.left, paused_past_lease=paused_past_lease)
+        loss = assess(survey)
+        return NodeLossReport(job, found, loss, lease, causes=loss_causes(survey, loss))
+
+    def _ask_nodes(self) -> tuple[ClusterJob | None, set[str], NodeSurvey]:
+        """Return the job's record, the nodes that are marked off, and the answers of all others."""
         while True:
             if job := self.jobs.find(self.job):
                 with suppress(MigrationUndecidedError):
                     job = current_record(self.jobs, job, self.cluster)
             before = self.jobs.find(self.job)
-            off = self._powered_off_nodes(job) if job else set()
+            off = self._nodes_off(job) if job else set()
             found = survey_nodes(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
-            if self.jobs.find(self.job) == before:  # or a migration has just ended
-                break
+            # If a migration has just ended, the answers may be from before it.
+            if self.jobs.find(self.job) == before:
+                return job, off, found
+
+    def _nodes_off(self, job: ClusterJob) -> set[str]:
+        return marked_off(self.settings, [*self.cluster.nodes, *job.nodes])
+
+    def _read_lease(self, job: ClusterJob | None, found: NodeSurvey) -> leases.LeaseStatus | None:
         leased = with_witnesses_of(job, self.cluster)
+        # Without a majority, asking would only wait for the silent witnesses.
         has_quorum = len(leased.witnesses.keys() & found.awake) >= majority(leased.witnesses)
-        lease = leases.lease_status(self.job, leased) if has_quorum else None
-        others = migrating = undecided_migration_nodes(self.jobs, self.job)
-        if job is None or (is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))):
-            # Without its record, the job may be anywhere.
-            job, others = self._reconstruct(found, lease), list(self.cluster.nodes)
-            off = self._powered_off_nodes(job)
-        found.raise_agent_errors(job.nodes)
-        loss = assess_loss(job, found.seen, found.awake, others, self.broken)
-        if not (loss.trees or job.stopped or job.stop_asked) and wants_same_step(job.labels):
-            loss = replace(loss, trees=refusing_trees(job, self.cluster))
-        if not (loss.trees or (migrating and loss.suspects)):
-            return NodeLossReport(JobLoss(job, [], []), found, {}, None)
-        known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")
-        unproven = [node for node in loss.suspects if node not in known]
-        doubts = doubts_of_kubernetes(self.settings, job.owner, unproven, found.awake)
-        known |= {node: "scheduler" for node, doubt in doubts.items() if not doubt}
-        proofs = {node: known[node] for node in loss.suspects if node in known}
-        if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
-            lease = None  # of another run
-        if lease and _may_fence(loss, proofs, lease, waited if migrating else 0):
-            proofs = dict.fromkeys(loss.suspects, BY_LEASE) | proofs
-        return NodeLossReport(loss, found, proofs, lease)
+        return leases.lease_status(self.job, leased) if has_quorum else None
 
-    def _powered_off_nodes(self, job: ClusterJob) -> set[str]:
-        """Return the nodes whose state files say that they are off, which proves them dead.
-
-        What can't be read is only a warning: it must not cancel the proof for another node, and a lease or
-        the user may still know.
-        """
-        off = set()
-        try:
-            marks = Membership.of(self.settings).marks
-        except CwError as error:
-            warn_once(error.message)
-            return set()
-        for node in dict.fromkeys([*self.cluster.nodes, *job.nodes]):
-            try:
-                if marks.is_off(node):
-                    off.add(node)
-            except CwError as error:
-                warn_once(error.message)
-        return off
+    def _is_outdated(self, job: ClusterJob, found: NodeSurvey, migrating: Sequence[str]) -> bool:
+        """While a command changes the job, trees differ from its record for a good reason."""
+        return is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))
 
     def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]
@@ -169,45 +204,11 @@ class FailureDetector:
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
 
 
-def doubts_of_kubernetes(
-    settings: Settings, owner: str, silent: Sequence[str], awake: Sequence[str]
-) -> dict[str, str]:
-    """Return for each silent node of a job in pods why Kubernetes does not prove it dead, or "" if it does.
-    Empty for other jobs.
-    """
-    if not (silent and awake and owner.startswith("kubernetes:")):
-        return {}
-    # Only pods need its client.
-    from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
-    from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
-
-    if not isinstance(store := open_store(settings), KubernetesStore):
-        return {}
-    return {node: why_not_dead(store.api, node, awake[0]) for node in silent}
-
-
 def _why_no_lease_proof(found: NodeLossReport) -> str:
-    job, lease = found.loss.job, found.lease
+    job = found.job
+    lease = found.lease
     if lease is None:
         return "no majority of the witnesses tells of its lease" if job.lease else "the job has no lease"
     if len(lease.left) < len(job.nodes):
         return "its lease does not yet cover all its nodes"
     return f"its lease of {lease.term.total_seconds():g} s has not run out"
-
-
-def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
-    """Return whether the job's lease may be ended to prove its unreachable nodes dead.
-
-    Ending the lease (fencing) kills every tree of the job, the healthy ones too. So it is allowed only if all
-    trees have a lease, and the job can't continue anyway.
-
-    :param paused: for how many seconds the job has been seen paused, waiting to learn whether a migration
-        committed.
-    """
-    nodes = loss.job.nodes
-    if len(lease.left) < len(nodes):
-        return False
-    return paused > lease.term.total_seconds() or any(
-        lease.left[tree] == 0 or nodes[tree] in proofs or nodes[tree] not in loss.suspects
-        for tree in loss.trees
-    )

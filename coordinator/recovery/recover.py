@@ -17,24 +17,14 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
 from cw_snapshot.coordinator.cluster.fencing import fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-from cw_snapshot.coordinator.cluster.lost_trees import (
-    TreeRecord,
-    is_later,
-    lineage,
-    loss_causes,
-    orphaned_trees,
-    stale_trees,
-    state_without_loss,
-    unreachable_trees,
-)
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, stale_trees
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.host.signals import (
     InterruptedBySignalError,
-    causing_signal,
     interruptible,
     raise_if_interrupted,
 )
@@ -61,7 +51,9 @@ from cw_snapshot.coordinator.records.operations.recording import Operation, oper
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
-from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
+from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, NodeLossReport
+from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
+from cw_snapshot.coordinator.recovery.lineage import is_later, lineage
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.same_step import (
     ReplayBrokenError,
@@ -80,11 +72,6 @@ from cw_snapshot.storage.format.commit import Commit
 _MAX_SNAPSHOTS = 3
 """How many snapshots a recovery tries to restore, newest first. If that many fail, the nodes are more likely
 at fault than the snapshots.
-"""
-_TRY_OLDER_SNAPSHOT = ("restore-aborted", "files-differ")
-"""The error codes of a failed restore after which a recovery tries an older snapshot. `files-differ` is one:
-if the take caught the job in the middle of writing a checkpoint file, that file will never match the snapshot
-(docs/guides/files.md).
 """
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
@@ -216,7 +203,7 @@ class Recovery:
 
     def _detect_loss(self) -> NodeLossReport:
         found = self._detector.wait_for_proof(self._request.wait)
-        if (found.loss.trees or found.loss.suspects) and self._resolve_pending_operations(found):
+        if found.loss.is_down and self._resolve_pending_operations(found):
             found = self._detector.wait_for_proof(self._request.wait)
         self._timer.lap("proof")
         return found
@@ -241,90 +228,123 @@ class Recovery:
         self._abort_operations()
         with self._jobs.lock(self._job):
             migration = self._jobs.open_migration(self._job)
-            if migration is None or migration.verdict or BY_LEASE in found.proofs.values():
+            if migration is None or migration.verdict or found.dead_by_lease:
                 return self._jobs.find(self._job) != before or not found.loss.suspects
-            settle(self._jobs, migration, self._cluster.only(found.survey.awake), assume_dead=found.proofs)
+            settle(
+                self._jobs, migration, self._cluster.only(found.survey.awake), assume_dead=found.loss.proofs
+            )
         self._report.notes.append(f"settled the interrupted migration {migration.operation}")
         return True
 
     def _recover(self, found: NodeLossReport) -> RestoreReport | None:
-        job, report, plan_only = found.loss.job, self._report, self._request.plan_only
+        """Bring the job back if it is down. Return its restore, if the first step is still to be awaited."""
+        job = found.job
+        report = self._report
         report.notes += [f"{n} is no node of the job" for n in self._request.broken if n not in job.nodes]
-        if not (found.loss.trees or found.loss.suspects):
-            report.state, report.exit_codes = state_without_loss(job, found.survey.seen)
-            self._kill_stale_trees(found)
-            if (known := self._jobs.find(job.id)) and job.incarnation > known.incarnation:
-                where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
-                report.notes.append(
-                    f"another machine has restored it as {where}: take and migrate it from there"
-                )
-            if alone := ", ".join(one.node for one in orphaned_trees(job, found.survey.seen)):
-                fix = f"`cw-snapshot stop {job.id}`, then restore it"
-                report.notes.append(
-                    f"a part of the job has failed, and the rest still runs on {alone}: {fix}"
-                )
+        if not found.loss.is_down:
+            self._report_no_loss(found)
             return None
-        report.causes = loss_causes(found.loss, found.survey.seen, found.survey.awake, self._request.broken)
-        report.lost_nodes = [node for node, cause in report.causes.items() if cause != "unfinished"]
-        report.proofs = found.proofs
-        witnesses = WitnessHealth.of(witnesses_of(job, self._cluster), found.survey.awake)
-        if job.lease and witnesses.margin < 0:
-            report.notes.append(f"its lease was not renewed, which ends healthy trees too: {witnesses}")
-        how = {"plan_only": plan_only, "if_idle": self._request.if_idle}
-        replacement = NodeReplacement(job, self._jobs, self._cluster, self._settings, self._refusals, **how)
+        self._report_loss(found)
+        replacement = NodeReplacement(
+            job,
+            self._jobs,
+            self._cluster,
+            self._settings,
+            self._refusals,
+            plan_only=self._request.plan_only,
+            if_idle=self._request.if_idle,
+        )
         with self._sources(found) as offered:
             report.notes += offered.notes
-            levels = {one.commit.snapshot: one.level for one in offered.snapshots}
-            commits = self._choose_snapshots(found, [one.commit for one in offered.snapshots])
+            levels = {candidate.commit.snapshot: candidate.level for candidate in offered.snapshots}
+            commits = self._choose_snapshots(found, offered)
+            commit = commits[0]
             self._timer.time_death(found)
             self._timer.lap("choice")
-            if summary_of(commits[0]).get("containers"):
-                self._roll_back_containers(found, commits[0], levels)
+            if summary_of(commit).get("containers"):
+                self._roll_back_containers(found, commit, levels)
                 return None
+            restored = replay = None
             with self._spares(replacement, found.survey) as spares:
                 self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
-                commit, restored, replay = commits[0], None, None
                 self._note_trees(job, _preferred_nodes(job, commit, nodes), nodes)
-                if plan_only and wants_same_step(job.labels):
-                    report.notes.append("it would try the same step; the work to do again is a rollback's")
-                if not plan_only:
-                    running = self._still_running(found.survey)
-                    replacement.check_holds()
-                    self._begin_operation(job, commit)
-                    try:
-                        if wants_same_step(job.labels):
-                            replay = self._rescue(found, running, commit, nodes)
-                        self._kill_and_fence(found, running)
-                        self._clear_old_stop(found)
-                        raise_if_interrupted()
-                    except InterruptedBySignalError as error:
-                        error.fix = _advice(error, self._job)
-                        raise
-                    replacement.check_holds()  # the wait for a lease's end may have been long
-                    self._phase("restore")
-                    self._check_holds = replacement.check_holds
+                if not self._request.plan_only:
+                    replay = self._end_old_incarnation(found, commit, nodes, replacement)
                     commit, restored = self._restore_any(found, commits, nodes, offered)
+                elif wants_same_step(job.labels):
+                    report.notes.append("it would try the same step; the work to do again is a rollback's")
                 self._timer.time_redone(job, commit)
                 if restored:
                     self._note_running(restored)
                     self._note_lost_lease(job)
-        report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
+        report.snapshot = commit.snapshot
+        report.level = levels[commit.snapshot]
         return None if replay and self._replay(replay) else restored
+
+    def _report_no_loss(self, found: NodeLossReport) -> None:
+        job = found.job
+        report = self._report
+        if job.stopped or job.stop_asked:
+            report.state = "stopped"
+        elif found.loss.exit_codes:
+            report.state = "failed"
+            report.exit_codes = found.loss.exit_codes
+        else:
+            report.state = "finished" if found.loss.is_over else "running"
+        self._kill_stale_trees(found)
+        known = self._jobs.find(job.id)
+        if known and job.incarnation > known.incarnation:
+            where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
+            report.notes.append(f"another machine has restored it as {where}: take and migrate it from there")
+        if found.loss.exit_codes and found.loss.survivors:
+            alone = ", ".join(tree.node for tree in found.loss.survivors.values())
+            fix = f"`cw-snapshot stop {job.id}`, then restore it"
+            report.notes.append(f"a part of the job has failed, and the rest still runs on {alone}: {fix}")
+
+    def _report_loss(self, found: NodeLossReport) -> None:
+        report = self._report
+        report.causes = found.causes
+        report.lost_nodes = [node for node, cause in found.causes.items() if cause != "unfinished"]
+        report.proofs = found.reported_proofs
+        witnesses = WitnessHealth.of(witnesses_of(found.job, self._cluster), found.survey.awake)
+        if found.job.lease and witnesses.margin < 0:
+            report.notes.append(f"its lease was not renewed, which ends healthy trees too: {witnesses}")
+
+    def _end_old_incarnation(
+        self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], replacement: NodeReplacement
+    ) -> SameStepRecovery | None:
+        """Rescue the survivors if the job has the hook, and kill them. Return the rescue."""
+        running = self._still_running(found.survey)
+        replacement.check_holds()
+        self._begin_operation(found.job, commit)
+        try:
+            replay = (
+                self._rescue(found, running, commit, nodes) if wants_same_step(found.job.labels) else None
+            )
+            self._kill_and_fence(found, running)
+            self._clear_old_stop(found)
+            raise_if_interrupted()
+        except InterruptedBySignalError as error:
+            error.fix = _advice(error, self._job)
+            raise
+        replacement.check_holds()  # the wait for a lease's end may have been long
+        self._phase("restore")
+        self._check_holds = replacement.check_holds
+        return replay
 
     def _rescue(
         self, found: NodeLossReport, running: Sequence[TreeRecord], commit: Commit, nodes: Sequence[str]
     ) -> SameStepRecovery:
         replay = SameStepRecovery(self._job, self._cluster, list(found.survey.awake))
-        current = (one for one in running if one.incarnation >= found.loss.job.incarnation)
+        current = (one for one in running if one.incarnation >= found.job.incarnation)
         replay.rescue([(one.node, one.tree) for one in current], commit.snapshot)
         replay.begin_copy(nodes)
         self._timer.lap("rescue")
         return replay
 
     def _has_loss(self) -> bool:
-        loss = self._detector.wait_for_proof(self._request.wait).loss
-        return bool(loss.trees or loss.suspects)
+        return self._detector.wait_for_proof(self._request.wait).loss.is_down
 
     def _replay(self, replay: SameStepRecovery) -> bool:
         """Bring the restored job to the step at which it was rescued. Return whether it has skipped steps."""
@@ -369,23 +389,27 @@ class Recovery:
         If the repository is slow to answer and the caches have no snapshot of this incarnation or its
         ancestors, ask again with a longer timeout.
         """
-        job, awake = found.loss.job, found.survey.awake
+        job, awake = found.job, found.survey.awake
         ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
         with ask() as offered:
             commits = [one.commit for one in offered.snapshots]
-            if not offered.notes or lineage(job, commits):
+            if offered.complete or lineage(job, commits):
                 yield offered
                 return
         with ask(_SLOW_STORE_TIMEOUT) as offered:
             yield offered
 
-    def _choose_snapshots(self, found: NodeLossReport, offered: Sequence[Commit]) -> list[Commit]:
-        commits, notes = lineage(found.loss.job, offered)[:_MAX_SNAPSHOTS], self._report.notes
+    def _choose_snapshots(self, found: NodeLossReport, sources: RecoverySources) -> list[Commit]:
+        offered = [candidate.commit for candidate in sources.snapshots]
+        commits = lineage(found.job, offered)[:_MAX_SNAPSHOTS]
+        notes = self._report.notes
+        explained = set(sources.unusable)
         if offered and offered[0] not in commits:
             notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
+            explained.add(offered[0].snapshot)
         # What only dead nodes had is known to nobody else.
-        taken = last_snapshot(self._settings.state_dir, self._job, found.loss.job.started)
-        if taken and taken not in " ".join(notes) and all(is_later(taken, commit) for commit in commits[:1]):
+        taken = last_snapshot(self._settings.state_dir, self._job, found.job.started)
+        if taken and taken not in explained and all(is_later(taken, commit) for commit in commits[:1]):
             notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
         if not commits:
             lost = ", ".join(self._report.lost_nodes) or "its trees in an earlier restore"
@@ -398,7 +422,7 @@ class Recovery:
 
         :param levels: whether each snapshot is durable or recoverable.
         """
-        job, request, report = found.loss.job, self._request, self._report
+        job, request, report = found.job, self._request, self._report
         silent = {*self._cluster.nodes, *found.loss.suspects} - set(found.survey.awake)
         declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
         if request.files is not FilePolicy.REWIND:  # the default leaves the standbys their own choice
@@ -445,7 +469,7 @@ class Recovery:
     # -- ending the old incarnation -----------------------------------------------------
 
     def _kill_stale_trees(self, found: NodeLossReport) -> None:
-        trees = stale_trees(found.loss.job, found.survey.seen)
+        trees = stale_trees(found.job, found.survey.seen)
         did = "still runs" if self._request.plan_only else "still ran, and was killed"
         self._report.notes += [
             f"{one.node}: tree {one.tree} of incarnation {one.incarnation} {did}" for one in trees
@@ -468,14 +492,16 @@ class Recovery:
         the witnesses stop renewing the job's lease and wait until it expires, which kills any tree there. On
         return, no tree of the job runs anywhere.
         """
-        job, safe_at = found.loss.job, 0.0
-        self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
+        job, safe_at = found.job, 0.0
+        self._jobs.update(
+            job, leaving=found.nodes_of_lost_trees
+        )  # if we fail and they return, the job is still due
         fence = partial(
             leases.fence, job.id, job.incarnation, with_witnesses_of(job, self._cluster), job.started
         )
-        if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
+        if found.dead_by_lease:
             left = fence().left
-            safe_at = time.monotonic() + max(left[tree] for tree in unreachable_trees(found.loss, leased))
+            safe_at = time.monotonic() + max(left[tree] for tree in found.trees_out_of_reach)
         elif found.lease:
             with suppress(CwError):  # only in case a node was wrongly assumed dead
                 fence()
@@ -509,36 +535,49 @@ class Recovery:
         if self._known and self._known.stop_asked:
             with self._jobs.lock(self._job):
                 if self._jobs.find(self._job) == self._known:
-                    self._jobs.save(found.loss.job)
+                    self._jobs.save(found.job)
 
     def _restore_any(
         self, found: NodeLossReport, commits: Sequence[Commit], nodes: Sequence[str], offered: RecoverySources
     ) -> tuple[Commit, RestoreReport]:
-        """Restore the newest snapshot that works. Each is tried twice before falling back to an older one."""
-        tries, notes = [commit for commit in commits for _ in range(2)], self._report.notes
-        durable = [one.commit for one in offered.snapshots if one.level == "durable"]
-        while True:
-            commit = tries.pop(0)
-            try:
-                return commit, self._restore(found, commit, nodes, offered.repository)
-            except CwError as error:
-                if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
-                    self._check_holds()
-                if error.code in _TAKEN_OVER and self._jobs.shared:  # the job may run again by now
-                    error.fix = HoldLostError(key=self._job).fix
-                    raise
-                its_fault = error.exit_code is ExitCode.INTEGRITY or error.code in _TRY_OLDER_SNAPSHOT
-                why = " ".join([error.message, *error.evidence[:1]])
-                damaged = its_fault and error.code != "files-differ" and commit not in tries
-                if damaged and commit in durable and offered.repository.use_store_index(commit.snapshot):
-                    notes.append(f"the cached copy of {commit.snapshot} can't be restored: {why}")
-                    tries.insert(0, commit)
-                if not (its_fault and tries) or causing_signal(error):
-                    error.evidence += [*notes, "the job's surviving trees were ended"]
-                    error.fix = _advice(error, self._job)
-                    raise
-                if tries[0] is not commit:
-                    notes.append(f"the newer {commit.snapshot} can't be restored: {why}")
+        """Restore the newest of `commits` that works."""
+        notes = self._report.notes
+        durable = [candidate.commit for candidate in offered.snapshots if candidate.level == "durable"]
+
+        def use_stores_copy(commit: Commit, error: CwError) -> bool:
+            copy_may_be_damaged = error.exit_code is ExitCode.INTEGRITY or isinstance(
+                error, RestoreAbortedError
+            )
+            if not (copy_may_be_damaged and commit in durable):
+                return False
+            if switched := offered.repository.use_store_index(commit.snapshot):
+                notes.append(f"the cached copy of {commit.snapshot} can't be restored: {_in_short(error)}")
+            return switched
+
+        def pass_over(commit: Commit, error: CwError) -> None:
+            if commit is commits[-1]:
+                raise error
+            notes.append(f"the newer {commit.snapshot} can't be restored: {_in_short(error)}")
+
+        try:
+            restored = restore_newest(
+                commits,
+                lambda commit: self._restore(found, commit, nodes, offered.repository),
+                RECOVERY,
+                on_passing_over=pass_over,
+                switch_copy=use_stores_copy,
+            )
+        except CwError as error:
+            if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
+                self._check_holds()
+            if error.code in _TAKEN_OVER and self._jobs.shared:  # the job may run again by now
+                error.fix = HoldLostError(key=self._job).fix
+            else:
+                error.evidence += [*notes, "the job's surviving trees were ended"]
+                error.fix = _advice(error, self._job)
+            raise
+        assert restored, "the last failure was raised"
+        return restored
 
     def _restore(
         self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], repository: Repository
@@ -549,15 +588,15 @@ class Recovery:
             commit.ref,
             self._request.files,
             assume_dead=sorted(all_nodes - set(found.survey.awake)),
-            replaces=found.loss.job,
+            replaces=found.job,
             lease=found.lease.term if found.lease else None,
             within=self._report.operation,
         )
         deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
-        chosen = _preferred_nodes(found.loss.job, commit, nodes)
+        chosen = _preferred_nodes(found.job, commit, nodes)
         while True:
             try:
-                self._note_trees(found.loss.job, chosen, nodes)
+                self._note_trees(found.job, chosen, nodes)
                 site = ClusterExecutor(self._store, self._settings, chosen, self._cluster)
                 site.check_holds = self._check_holds
                 return restore(request, site, repository, self._progress)
@@ -595,6 +634,10 @@ def _preferred_nodes(job: ClusterJob, commit: Commit, nodes: Sequence[str]) -> l
     """Return `nodes`, but with each spare given to the tree that was started on it."""
     first = first_nodes_of(summary_of(commit).get("cluster_job") or {})
     return return_to_first_nodes(first[: len(nodes)], job.nodes, nodes)
+
+
+def _in_short(error: CwError) -> str:
+    return " ".join([error.message, *error.evidence[:1]])
 
 
 def _advice(error: CwError, job: str) -> str:

@@ -91,11 +91,11 @@ class RecoveryTimer:
         """
         if self._is_retry:
             return
-        job, report = found.loss.job, self.report
+        job, report = found.job, self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.survey.awake}
         self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
         silent_for = found.lease.silent_for if found.lease else {}
-        heard = [seconds for tree, seconds in silent_for.items() if tree in found.loss.trees]
+        heard = [seconds for tree, seconds in silent_for.items() if tree in found.loss.lost]
         quiet = [
             s.quiet_for
             for s in found.survey.seen

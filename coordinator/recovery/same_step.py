@@ -236,13 +236,34 @@ class SameStepRecovery:
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
 
+    def _is_proven(self, states: Sequence[HookAnswer]) -> bool:
+        """Return whether the replay is over and right, and note when the rescued state was installed.
+
+        :raises ReplayBrokenError: the job does not go on.
+        """
+        if why := next((state["refusal"] for state in states if state["refusal"]), ""):
+            raise ReplayRefusedError(why)
+        phases = {phase for state in states for phase in state["phases"]}
+        running = [state["runs"] for state in states]
+        if phases <= {"proving", "proven"}:
+            self.installed_at = self.installed_at or time.time()
+        if phases <= {"proven", "computed"}:
+            return True
+        if self.installed_at:
+            return not any(running)  # a job that ends with its next step has no later one to be proven by
+        if not all(running):
+            raise ReplayBrokenError("a tree has ended in the replay")
+        return False
+
     def await_proof(self, job: ClusterJob, is_lost: Callable[[], bool]) -> None:
         """Wait until the replay is proven, fill in the report, and delete the rescue.
 
         :param is_lost: says whether the job has lost a tree, when a node does not answer.
         :raises ReplayBrokenError: the job does not go on.
         """
-        step, deadline, pause = -1, time.monotonic() + _STALL.total_seconds(), 0.0
+        step = -1
+        deadline = time.monotonic() + _STALL.total_seconds()
+        pause = 0.0
         while self._kept:
             raise_if_interrupted()
             time.sleep(pause)
@@ -253,20 +274,12 @@ class SameStepRecovery:
                 if is_lost() or time.monotonic() > deadline:
                     raise ReplayBrokenError(error.message) from error
                 continue
-            if why := next((one["refusal"] for one in states if one["refusal"]), ""):
-                raise ReplayRefusedError(why)
-            phases = {phase for one in states for phase in one["phases"]}
-            if phases <= {"proving", "proven"}:
-                self.installed_at = self.installed_at or time.time()
-            # A job that ends with its next step has no later one to be proven by.
-            if phases <= {"proven", "computed"} or (
-                self.installed_at and not any(one["runs"] for one in states)
-            ):
+            if self._is_proven(states):
                 self._note_outcome(self._kept, states)
                 break
-            if not all(one["runs"] for one in states) and not self.installed_at:
-                raise ReplayBrokenError("a tree has ended in the replay")
-            if step != (step := min(one["step"] for one in states)):
+            slowest = min(state["step"] for state in states)
+            if slowest != step:
+                step = slowest
                 deadline = time.monotonic() + _STALL.total_seconds()
             elif time.monotonic() > deadline:
                 self.report.reason = f"the replay stands at step {step} and is not proven; see the job's log"
@@ -288,20 +301,28 @@ class SameStepRecovery:
             report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
 
 
+def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[StoredReplayPlan]:
+    """Return the plans of unfinished recoveries from this snapshot.
+
+    :raises _RefusedBeforeError: a rank has refused one, and would again.
+    """
+    earlier = [kept for answer in answers for kept in answer["kept"] if kept["snapshot"] == snapshot]
+    if refusal := next((kept["refusal"] for kept in earlier if kept["refusal"]), ""):
+        raise _RefusedBeforeError(refusal)
+    return [
+        StoredReplayPlan(
+            number=kept["number"], snapshot=snapshot, plan=kept["plan"], newest_step=kept["newest_step"]
+        )
+        for kept in earlier
+    ]
+
+
 def _choose(
     answers: Mapping[str, RescueAnswer | CwError], survivors: Collection[str], number: int, snapshot: str
 ) -> StoredReplayPlan:
     """Return the plan that reaches furthest: a new one, or that of a recovery which did not finish."""
     told = [one for one in answers.values() if not isinstance(one, CwError)]
-    earlier = [one for answer in told for one in answer["kept"] if one["snapshot"] == snapshot]
-    if refusal := next((one["refusal"] for one in earlier if one["refusal"]), ""):
-        raise _RefusedBeforeError(refusal)
-    plans = [
-        StoredReplayPlan(
-            number=one["number"], snapshot=snapshot, plan=one["plan"], newest_step=one["newest_step"]
-        )
-        for one in earlier
-    ]
+    plans = _earlier_plans(told, snapshot)
     problems = [why for answer in told for why in answer["problems"]]
     problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
     try:

@@ -10,9 +10,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
+from cw_snapshot.coordinator.cluster.caches.recoverable import (
+    RecoverySnapshot,
+    RecoverySources,
+    recovery_sources,
+)
 from cw_snapshot.coordinator.records.owners import owner_of_commit
-from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult, concerns_all_snapshots
+from cw_snapshot.coordinator.recovery.fallback import RESUME_FROM_CACHES, restore_newest
+from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
@@ -44,24 +49,36 @@ def resume_from_caches(
     :raises CwError: no other snapshot would do better; or as :func:`own_snapshots`.
     """
     result = ResumeResult(caller.job)
+
+    def note_failure(cached: RecoverySnapshot, error: CwError) -> None:
+        caller.log(f"{cached.commit.snapshot} can't be restored from the caches: {error}")
+        if cached.level != "durable":  # otherwise the store's copy is still to be tried
+            result.failed.append({"snapshot": cached.commit.snapshot, "message": error.message})
+
     with own_snapshots(caller, silent) as offered:
         for line in offered.notes:
             caller.log(f"note: {line}")
-        for one in () if offered.outdated else offered.snapshots:
-            if not offered.repository.is_cached(snapshot := one.commit.snapshot):
-                break
-            try:
-                restore(one.commit.ref, offered.repository)
-            except CwError as error:
-                if concerns_all_snapshots(error):
-                    raise
-                caller.log(f"{snapshot} can't be restored from the caches: {error}")
-                if one.level == "durable":  # the store's copy is next
-                    break
-                result.failed.append({"snapshot": snapshot, "message": error.message})
-            else:
-                newest = "the newest that can be restored" if result.failed else "the newest"
-                return replace(
-                    result, snapshot=snapshot, why=f"it is {newest} ({one.level}, from the caches)"
-                )
-    return result
+        restored = restore_newest(
+            _before_the_stores(offered),
+            lambda cached: restore(cached.commit.ref, offered.repository),
+            RESUME_FROM_CACHES,
+            on_passing_over=note_failure,
+        )
+    if restored is None:
+        return result
+    chosen = restored[0]
+    newest = "the newest that can be restored" if result.failed else "the newest"
+    why = f"it is {newest} ({chosen.level}, from the caches)"
+    return replace(result, snapshot=chosen.commit.snapshot, why=why)
+
+
+def _before_the_stores(offered: RecoverySources) -> Iterator[RecoverySnapshot]:
+    """Yield the cached snapshots that are at least as new as the store's newest."""
+    if offered.outdated:
+        return
+    for candidate in offered.snapshots:
+        if not offered.repository.is_cached(candidate.commit.snapshot):
+            return
+        yield candidate
+        if candidate.level == "durable":
+            return

@@ -21,6 +21,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
@@ -39,9 +40,8 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
-from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, StoreConflictError
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.recovery.resume.attempts import (
-    RETRY_LATER,
     NotResumedError,
     ResumeResult,
     resume,
@@ -50,12 +50,11 @@ from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.arrival import ArrivalWatch
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
-from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
-from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import CwError, ExitCode, Retry, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
@@ -67,10 +66,6 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.leases import LeaseStatus
-
-_MAY_PASS = (ContainersIncompleteError, PodNodeSilentError, ClusterStoreUnreachableError, StoreConflictError)
-_LEASE_WAITS = {"no-majority", "no-lease", "lease-held"}
-_ROLLBACK_WAITS = {"death-unproven", "no-replacement-container", "containers-cannot-stay"}
 
 
 class ContainerTaintedError(CwError):
@@ -222,8 +217,7 @@ class _Attempts:
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._down_since = None
-            waits = error.code in RETRY_LATER | _ROLLBACK_WAITS | _LEASE_WAITS or isinstance(error, _MAY_PASS)
-            if not waits or last():
+            if error.retry != Retry.LATER or last():
                 with suppress(CwError):
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
@@ -261,10 +255,10 @@ class _Attempts:
         others, silent = peers.find_remote_standbys(caller, self._silence, hosts, lease)
         standbys, spares = self._choose(first, [*waiting, *others], silent)
         if _uses_spare(caller, standbys) and not hosts:
-            peers.require_off(caller, silent, lease)
+            peers.restart_proof(caller, lease).require_for_spare(silent)
         self._end_earlier_claims(standbys, silent, hosts, lease)
         if not (hosts or caller.requires_proof):
-            self._unproven = peers.without_proof(caller, silent)
+            self._unproven = peers.restart_proof(caller).dead_by_silence_alone(silent)
             _log_reliance_on_silence(caller, self._unproven)
         return standbys, spares, silent
 

@@ -9,15 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
-from cw_snapshot.errors import CwError, ExitCode
-
-_SHOWN = 8
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 
 class PodNodeSilentError(CwError):
@@ -29,6 +25,8 @@ class PodNodeSilentError(CwError):
 
     code = "pod-node-silent"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +63,3 @@ class PodHosts:
         names = sorted(set(nodes))
         document = {"nodes": names, "standby": standby} if names else None
         self.store.put(f"pods/{self.job}.json", document, self.version)
-
-    def require_dead(self, silent: Iterable[str], own_node: str) -> None:
-        """Check that Kubernetes has given up each of these nodes.
-
-        :raises PodNodeSilentError: it has not.
-        """
-        doubts = (f"{n}: {doubt}" for n in silent if (doubt := why_not_dead(self.store.api, n, own_node)))
-        if evidence := list(islice(doubts, _SHOWN)):
-            raise PodNodeSilentError(job=self.job, evidence=evidence)

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 _SHOWN = 8
 
@@ -26,6 +26,8 @@ class ContainersIncompleteError(CwError):
 
     code = "containers-incomplete"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 def gather(first: Standby, waiting: Iterable[Standby], lost: Collection[int] = ()) -> list[Standby]:

@@ -62,6 +62,12 @@ class StandbyRequest:
         return self.tree >= self.trees
 
 
+def _node_rank(given: Mapping[str, str], environment: Mapping[str, str], trees: int) -> int:
+    """Return `--node-rank`, or else the rank that the container's launcher has put into its environment."""
+    default = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
+    return _number("--node-rank", given.get("node-rank", default), 0, 2 * _MAX_TREES - 1)
+
+
 def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     """Parse a standby's request. Unknown fields are ignored.
 
@@ -74,7 +80,6 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     fields = [field.partition("=")[::2] for field in rest]
     given = dict(fields)
     trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MAX_TREES)
-    rank = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
     if (files := given.get("files", "rewind")) not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
     labels = parse_labels(value for name, value in fields if name == "label")
@@ -89,7 +94,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         kind=head[1],
         number=int(head[2]),
         job=check_name("job id", given.get("job-id", "")),
-        tree=_number("--node-rank", given.get("node-rank", rank), 0, 2 * _MAX_TREES - 1),
+        tree=_node_rank(given, environment, trees),
         trees=trees,
         labels=labels,
         files=FilePolicy(files),

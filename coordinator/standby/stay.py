@@ -14,6 +14,7 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -26,7 +27,6 @@ from cw_snapshot.coordinator.records.operations.abort import (
     abort_remote_takes_and_migrations,
     abort_takes_and_migrations,
 )
-from cw_snapshot.coordinator.recovery.container_loss import ContainerLoss
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
@@ -58,11 +58,11 @@ def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> Contai
     return ContainerRollback(caller.job, owner, request.trees, settings, jobs, cluster, lease=lease)
 
 
-def _why(loss: ContainerLoss) -> str:
+def _why(loss: JobAssessment) -> str:
     if not loss.lost:
         return "another of its containers waits for a rollback"
     ranks = ", ".join(map(str, loss.lost[:8]))
-    return f"rank {ranks} is on a node that does not answer" if loss.suspects else f"it has lost rank {ranks}"
+    return f"rank {ranks} is on a node that does not answer" if loss.unproven else f"it has lost rank {ranks}"
 
 
 def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
@@ -89,7 +89,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
             return ""
         if (own := loss.survivors.get(caller.tree)) is None or (own.node, own.standby) != _place(caller):
             return ""  # the job has gone on without this container
-        if loss.needs_rollback:
+        if loss.is_down:
             return _why(loss)
         if waited > deadlines.SILENCE:
             return ""
@@ -136,7 +136,7 @@ def _look(caller: StandbyClient, rollback: ContainerRollback) -> None:
         caller.standbys.answer(
             caller.key, {"error": error_document(NoRollbackError(job=caller.job, why=why))}
         )
-    if found.stopped or not loss.needs_rollback:
+    if found.stopped or not loss.is_down:
         return
     # The nodes did not answer at one instant: a tree may just have been restored or migrated.
     if rollback.is_restoring(found) or rollback.survey(without=found.silent).seen != found.seen:
@@ -190,7 +190,7 @@ def gather_for_rollback(
     found = rollback.survey()
     if (loss := found.loss) is None or not any(one.standby for one in loss.survivors.values()):
         return None
-    if loss.ended or not loss.needs_rollback:
+    if not loss.is_down:
         return None
     chosen, waiting = rollback.plan(found), {(one.node, one.target.key): one for one in found.waiting}
     for tree, one in loss.survivors.items():

@@ -21,7 +21,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import load_pycriu
 
 _COMMON_MAGIC = 0x54564319
@@ -65,6 +65,7 @@ class ImageDamagedError(CwError):
 
     code = "image-damaged"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.SNAPSHOT
 
 
 @cache

@@ -20,7 +20,7 @@ from urllib.request import urlopen
 
 import zstandard
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import bundled_criu
 from cw_snapshot.snapshot.native import loader_in
 
@@ -49,6 +49,7 @@ class WrongBundleError(CwError):
 
     code = "wrong-bundle"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.NODE
 
 
 def _is_url(source: str) -> bool:

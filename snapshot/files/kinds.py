@@ -70,6 +70,14 @@ class FileKind(Enum):
     """
 
 
+def _is_log(record: FileRecord, outputs: Collection[str]) -> bool:
+    path = PurePosixPath(record.path)
+    is_output = record.path in outputs
+    printed = is_output and _STDOUT_SUFFIX.fullmatch(path.suffix)
+    reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and not is_output
+    return bool(record.sequential and (printed or (_LOG.search(path.name) and not reads_back)))
+
+
 def kind_of(
     record: FileRecord,
     *,
@@ -89,7 +97,8 @@ def kind_of(
         output, not databases.
     :param locked: the paths of the files that the job has locked; None if that is not known.
     """
-    path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()
+    path = record.path
+    locks = locked or ()
     if not record.writable:
         return FileKind.PLAIN
     if record.sequential and _STAGED_OBJECT.search(path):
@@ -106,9 +115,7 @@ def kind_of(
         )
         if is_store and not hdf5 and path not in outputs:
             return FileKind.DATABASE
-    printed = path in outputs and _STDOUT_SUFFIX.fullmatch(PurePosixPath(name).suffix)
-    reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and path not in outputs
-    if record.sequential and (printed or (_LOG.search(name) and not reads_back)):
+    if _is_log(record, outputs):
         return FileKind.LOG
     return temporary_kind(record) or FileKind.PLAIN
 

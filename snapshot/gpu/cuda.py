@@ -304,6 +304,12 @@ class CudaBackend(GpuBackend):
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
+    def _add_seconds(self, processes: Sequence[Mapping[str, Any]]) -> None:
+        """The processes make each call at the same time, so the slowest counts."""
+        for call in {call for process in processes for call in process["seconds"]}:
+            slowest = max(process["seconds"].get(call, 0.0) for process in processes)
+            self.seconds[call] = self.seconds.get(call, 0.0) + slowest
+
     def _try_step(self, name: str, limit: timedelta) -> list[str]:
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
@@ -321,9 +327,7 @@ class CudaBackend(GpuBackend):
         self._processes = processes or self._processes
         if name in _RESUME_STEPS and not answer["ok"]:
             self._gone = [process for process in processes if process["state"] == "ended"]
-        for call in {call for process in processes for call in process["seconds"]}:
-            slowest = max(process["seconds"].get(call, 0.0) for process in processes)
-            self.seconds[call] = self.seconds.get(call, 0.0) + slowest
+        self._add_seconds(processes)
         if answer["ok"]:
             for arena, size in zip(self._arenas, answer.get("arena_bytes", ()), strict=True):
                 arena.size = size

@@ -38,8 +38,7 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
     others are paired in order, which keeps a rank beside its NIC and NUMA node. That order is broken only
     where the job's memory would not fit; if it fits on no GPU, the caller has to refuse the restore.
     """
-    unusable = {old.uuid for old in before if old.needed} & {new.uuid for new in now if new.failure}
-    stay = ({old.uuid for old in before} & {new.uuid for new in now}) - unusable
+    stay = _staying(before, now)
     found = {uuid: uuid for uuid in stay}
     for model in {(old.name, old.total) for old in before}:
         leaving = [old for old in before if (old.name, old.total) == model and old.uuid not in stay]
@@ -107,3 +106,9 @@ def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequen
     here = [old for old in node if old.uuid in {new.uuid for new in now}]
     unmoved = len(here) == len(now) and (set(used) <= set(here) or set(here) <= set(used))
     return here if unmoved else node
+
+
+def _staying(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> set[str]:
+    """Return the UUIDs of the GPUs that the job keeps."""
+    unusable = {old.uuid for old in before if old.needed} & {new.uuid for new in now if new.failure}
+    return ({old.uuid for old in before} & {new.uuid for new in now}) - unusable

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.kernel import freezer, orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
@@ -56,6 +56,8 @@ class StopTimeoutError(CwError):
 
     code = "stop-timeout"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)

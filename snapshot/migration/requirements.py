@@ -41,6 +41,12 @@ _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}
 
 
+def _is_new_connection(socket: Any, earlier: set[tuple[int, int]]) -> bool:
+    """:param earlier: the local and the remote port of each connection that was there before."""
+    is_connection = socket["kind"] == "tcp" and bool(socket["remote"])
+    return is_connection and real_addresses.flow_of(socket)[2::2] not in earlier
+
+
 def describe_tree(
     tree: Tree, criu: Criu, library_bytes: int, *, files_below: Root | None = None
 ) -> dict[str, Any]:
@@ -60,11 +66,7 @@ def describe_tree(
     read = read_files.describe(facts, files_below, {c.path for c in copies}) if files_below else []
     mapped = (mapped - {c.path for c in copies} - {record.path for record in read}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
-    sockets = [
-        s
-        for s in sockets
-        if s["kind"] != "tcp" or not s["remote"] or real_addresses.flow_of(s)[2::2] in earlier
-    ]
+    sockets = [socket for socket in sockets if not _is_new_connection(socket, earlier)]
     return {
         "read": [record.to_json() for record in read],
         "platform": platform_info.describe_machine(criu),

@@ -160,8 +160,12 @@ def _check_file(
         and decide(record, CurrentFile(False), FilePolicy.REFUSE, kind).act is FileAction.REFUSE
     ):
         yield "volatile-files", f"{record.path}, {record.size} bytes"
-    if not goes_on or not record.writable or only_read:
-        return
+    if goes_on and record.writable and not only_read:
+        yield from _check_later_writes(record, now, kind)
+
+
+def _check_later_writes(record: FileRecord, now: CurrentFile, kind: FileKind) -> Iterator[tuple[str, str]]:
+    """As :func:`_check_file`, for what the job will write to a file after the take."""
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
     elif kind is FileKind.IN_TEMPORARY_FOLDER or (kind is FileKind.TEMPORARY and not record.carried):

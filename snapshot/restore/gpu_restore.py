@@ -108,6 +108,17 @@ def check_driver_version(*, other_gpus: bool, arenas: bool = False) -> None:
         raise GpuDriverTooOldError(gpus=needs.value, fix=fix, evidence=[why])
 
 
+def _refuse_unfit(before: Sequence[SavedGpu], now: Sequence[GpuDevice], found: Mapping[str, str]) -> None:
+    """Check that the GPUs which will get the job's memory are healthy, and have room for it."""
+    busy = [gpu for gpu in before if gpu.needed] or before  # without sizes, any may be the one that it uses
+    targets = {found.get(gpu.uuid, gpu.uuid) for gpu in busy}
+    if evidence := [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]:
+        raise GpusDifferError(evidence=evidence)
+    wanted = {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}
+    if evidence := gpu_inventory.shortfalls(wanted, now):
+        raise GpusDifferError(evidence=evidence)
+
+
 def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict[str, str]:
     """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
     replaces it; empty if the job gets the same GPUs.
@@ -130,13 +141,7 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
             used = sum(gpu.needed > 0 for gpu in node)
             evidence.append(f"this older snapshot names all GPUs of its node; {used} held the job's memory")
         raise GpusDifferError(evidence=evidence)
-    busy = [gpu for gpu in before if gpu.needed] or before  # without sizes, any may be the one that it uses
-    targets = {found.get(gpu.uuid, gpu.uuid) for gpu in busy}
-    if evidence := [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]:
-        raise GpusDifferError(evidence=evidence)
-    wanted = {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}
-    if evidence := gpu_inventory.shortfalls(wanted, now):
-        raise GpusDifferError(evidence=evidence)
+    _refuse_unfit(before, now, found)
     return found
 
 

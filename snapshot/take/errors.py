@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 
 class TreeChangedError(CwError):
@@ -13,6 +13,8 @@ class TreeChangedError(CwError):
 
     code = "tree-changed"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 class ShadowMakerFailedError(CwError):

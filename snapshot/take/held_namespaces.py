@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.containers import confinement, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
 from cw_snapshot.snapshot.containers.mount_checks import MountNamespace, untrusted_namespace_finding
@@ -37,6 +37,8 @@ class NamespaceChangedError(CwError):
 
     code = "namespace-changed"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)

@@ -89,18 +89,32 @@ def apply_retention(
     return decisions
 
 
+def _own_reasons(found: RetentionCandidate, policy: RetentionPolicy) -> list[str]:
+    """Return the reasons to keep a snapshot that don't depend on the job's others."""
+    holds = {"pinned": found.pinned, "no rule": policy.empty, "newest by its time": found.rival}
+    return [reason for reason in holds if holds[reason]]
+
+
+def _newest_of_each_period(
+    newest_first: list[RetentionCandidate],
+    count: int,
+    period: Callable[[datetime], Hashable] | None,
+    policy: RetentionPolicy,
+) -> list[RetentionCandidate]:
+    """Return the newest snapshot of each of the last `count` periods. Without a period, each is its own."""
+    chosen: dict[Hashable, RetentionCandidate] = {}
+    for found in newest_first:
+        if len(chosen) >= count:
+            break
+        chosen.setdefault(period(found.created.astimezone(policy.zone)) if period else found.ref, found)
+    return list(chosen.values())
+
+
 def _decide_for_job(
     snapshots: list[RetentionCandidate], policy: RetentionPolicy, now: datetime
 ) -> list[RetentionDecision]:
     """Apply the rules to the snapshots of one job, given from oldest to newest."""
-    reasons: dict[SnapshotRef, list[str]] = {found.ref: [] for found in snapshots}
-    for found in snapshots:
-        if found.pinned:
-            reasons[found.ref].append("pinned")
-        if policy.empty:
-            reasons[found.ref].append("no rule")
-        if found.rival:
-            reasons[found.ref].append("newest by its time")
+    reasons = {found.ref: _own_reasons(found, policy) for found in snapshots}
     good = [found for found in reversed(snapshots) if found.good]
     for found in reversed(snapshots):
         if good and found is good[0]:
@@ -108,15 +122,11 @@ def _decide_for_job(
             break
         reasons[found.ref].append("no newer one is good")
     for name, count, period in _counting_rules(policy):
-        seen: set[Hashable] = set()
-        for found in good:
-            key = period(found.created.astimezone(policy.zone)) if period else found.ref
-            if len(seen) >= count:
-                break
-            if key not in seen:
-                seen.add(key)
-                reasons[found.ref].append(name)
-        if period and good and len(seen) < count and name not in reasons[good[-1].ref]:
+        newest_of_each = _newest_of_each_period(good, count, period, policy)
+        for found in newest_of_each:
+            reasons[found.ref].append(name)
+        # With too few periods, the oldest snapshot stands in for those before it.
+        if period and good and len(newest_of_each) < count and name not in reasons[good[-1].ref]:
             reasons[good[-1].ref].append(f"oldest {name}")
     if policy.within is not None and good:
         newest = min(good[0].created, now)  # a future time must not age the others

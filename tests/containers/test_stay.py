@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.rollback_trees import describe
-from cw_snapshot.coordinator.recovery.container_loss import ContainerTree, assess_containers
 from tests.containers.lost_nodes import Ranks
 from tests.engine import eventually
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
@@ -47,8 +49,8 @@ def test_a_rank_that_has_moved_there_and_back_is_no_loss(engine, make_lab, podma
 
     def assert_whole(*nodes):
         told = {n: describe(n, Settings(state_dir=job.on_node(n)[1]), {"job": "train"}) for n in nodes}
-        seen = [ContainerTree(node, **one) for node in nodes for one in told[node]["trees"]]
-        assert not assess_containers(2, seen, (), hosts=()).needs_rollback, seen
+        seen = [TreeRecord(node, **one) for node in nodes for one in told[node]["trees"]]
+        assert not assess(JobSurvey(JobKind.CONTAINERS, 2, seen, hosts_known=True)).is_down, seen
 
     job = Ranks(engine, make_lab(nodes=3, nics=1, etcd=True), podman)
     first, second = job.rank(0, "n1", STAY), job.rank(1, "n2", STAY)

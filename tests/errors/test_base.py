@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import json
 import pkgutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from cw_snapshot import cli, coordinator, lab, snapshot, storage, tensors
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+
+RELEASED_CODES = json.loads((Path(__file__).parents[1] / "release/golden/56b7c01c/errors.json").read_text())
 
 
 class DiskFullError(CwError):
@@ -57,3 +61,22 @@ def test_every_error_says_what_happened(kind: type[CwError]) -> None:
     assert isinstance(kind.exit_code, ExitCode)
     if kind.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, ExitCode.HARMED):
         assert "Fix:" in text or kind.__subclasses__(), f"{kind.__name__} names no fix"
+
+
+@pytest.mark.parametrize("kind", sorted(set(all_errors()) - {RemoteError}, key=lambda k: k.__name__))
+def test_an_older_agents_error_steers_as_our_own(kind: type[CwError]) -> None:
+    """Such an agent sends neither `retry` nor `blames`."""
+    if kind.exit_code is ExitCode.INTEGRITY:
+        assert kind.blames is not Blame.UNKNOWN, "say whether a snapshot is to be marked as bad for it"
+    if kind.code in RELEASED_CODES:
+        document = {"code": kind.code, "exit_code": kind.exit_code, "message": "", "evidence": [], "fix": ""}
+        relayed = RemoteError(document, "n1")
+        # Their only limits that reach another node are quotas.
+        retry = Retry.LATER if kind.code == "limit" else kind.retry
+        assert (relayed.retry, relayed.blames) == (retry, kind.blames)
+
+
+def test_values_of_a_newer_agent_allow_nothing() -> None:
+    document = {"code": "x", "exit_code": 7, "message": "", "evidence": [], "fix": ""}
+    relayed = RemoteError(document | {"retry": "new", "blames": "new"}, "n1")
+    assert (relayed.retry, relayed.blames) == (Retry.AFTER_FIX, Blame.UNKNOWN)

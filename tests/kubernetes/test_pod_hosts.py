@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.records.store.interface import StoreConflictError
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
-from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.lab import certificates
 from tests.kubernetes.api_server import ApiServer
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord, is_outdated, stale_trees
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, stale_trees
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 
 

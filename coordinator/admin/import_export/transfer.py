@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property, partial
@@ -20,8 +20,8 @@ from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
-from cw_snapshot.coordinator.cluster.lost_trees import reconstruct_job
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.cluster.loss.trees import reconstruct_job
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
@@ -168,10 +168,7 @@ class _Transfer:
         runs_on = [one.node for one in sorted(survey.seen, key=lambda one: one.tree) if one.runs]
         if not (records or runs_on):
             return None
-        first_hand = [one for one in records if not (one is stored and local and self._is_rebuilt(one.job))]
-        right = best_record(first_hand, survey.seen, survey.awake) or best_record(
-            records, survey.seen, survey.awake
-        )
+        right = self._best_record(stored, local, survey)
         action = COPIED
         if right is None and self._importing:
             right, action = self._rebuild(job, records, survey), REBUILT
@@ -181,14 +178,16 @@ class _Transfer:
             raise NoFittingRecordError(job=job, nodes=", ".join(runs_on) or "other nodes")
         if right == (stored if self._importing else local):
             action = KEPT
-        detail = (
-            f"runs on {', '.join(runs_on)}" if runs_on else "stopped" if right.job.stopped else "no tree runs"
-        )
-        if silent := [node for node in right.job.may_run_on if node not in survey.awake]:
-            detail += f"; not checked on {', '.join(silent)}: no answer"
-        if right.migration:
-            detail += f"; with its open migration {right.migration.operation}"
-        return _Decision(right, action, detail, bool(runs_on))
+        return _Decision(right, action, _detail(right, runs_on, survey.awake), bool(runs_on))
+
+    def _best_record(
+        self, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
+    ) -> RecordedJob | None:
+        """Return the record that fits the nodes. One that a command has written beats a rebuilt one."""
+        is_rebuilt = stored and local and self._is_rebuilt(stored.job)
+        if local and is_rebuilt and (fitting := best_record([local], survey.seen, survey.awake)):
+            return fitting
+        return best_record([record for record in (stored, local) if record], survey.seen, survey.awake)
 
     def _survey(self, job: str, records: list[RecordedJob]) -> NodeSurvey:
         """Ask the nodes that the records name, and those that run the job."""
@@ -311,3 +310,15 @@ def _isolated(
         yield TransferResult(kind, name, FAILED, " ".join(f"{error.message} Fix: {error.fix}".split()))
     except (OSError, LookupError, TypeError, ValueError) as error:  # a damaged record may have any shape
         yield TransferResult(kind, name, FAILED, f"{type(error).__name__}: {error}")
+
+
+def _detail(record: RecordedJob, runs_on: Sequence[str], awake: Sequence[str]) -> str:
+    if runs_on:
+        detail = f"runs on {', '.join(runs_on)}"
+    else:
+        detail = "stopped" if record.job.stopped else "no tree runs"
+    if silent := [node for node in record.job.may_run_on if node not in awake]:
+        detail += f"; not checked on {', '.join(silent)}: no answer"
+    if record.migration:
+        detail += f"; with its open migration {record.migration.operation}"
+    return detail

@@ -7,17 +7,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
 
-from cw_snapshot.coordinator.admin.status.outages import JobSurvey, NodeCondition, NodeOverview
+from cw_snapshot.coordinator.admin.status.outages import JobAnswers, NodeCondition, NodeOverview
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently, findings_of
+from cw_snapshot.coordinator.cluster.loss.assessment import assess
+from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
-from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing
 from cw_snapshot.errors import CwError
@@ -30,7 +31,7 @@ _CONDITIONS: dict[object, NodeCondition] = {
 
 def survey(
     settings: Settings, jobs: Sequence[ClusterJob], *, store_usable: bool
-) -> Iterator[NodeOverview | JobSurvey | str]:
+) -> Iterator[NodeOverview | JobAnswers | str]:
     """Yield each node of the cluster, warnings, and what the nodes say of each job. Unlike `cw-snapshot ps`,
     this does not commit or abort an interrupted migration that it finds.
     """
@@ -71,38 +72,36 @@ def _nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
     return nodes
 
 
-def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobSurvey:
+def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
     try:
         return _job(job, cluster, nodes)
     except Exception as error:  # a damaged record may have any shape
-        return JobSurvey(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
+        return JobAnswers(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
 
 
-def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobSurvey:
+def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
     asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
     with cluster.connect(list(asked.values())) as clients:
         answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
     trees = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
-    found = JobSurvey(job.id, _state(list(trees.values())) if len(trees) == len(job.nodes) else "unknown")
+    job_survey = survey_of_answers(job, trees)
+    loss = assess(job_survey)
+    found = JobAnswers(job.id, listed_state(job_survey))
+    if found.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
+        found.state = "failed"
     found.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
     found.running_findings = findings_of(job, trees)
-    found.lost_trees = [asked[tree] for tree, facts in trees.items() if facts.state == JobFacts.LOST]
-    found.finished = bool(trees) and all(
-        t.state == JobFacts.ENDED and not (t.exit_code or t.signal) for t in trees.values()
-    )
+    found.lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
+    found.finished = bool(trees) and len(loss.ended) == len(trees) and not loss.exit_codes
     if found.state == "running" and wants_same_step(job.labels):
         found.same_step = readiness(job, cluster).verdict
-    lost = [tree for tree, node in enumerate(job.nodes) if tree not in trees or node in found.lost_trees]
-    lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
-    if lease and lease.incarnation == job.incarnation and lease.silent_for:
-        found.last_renewal = time.time() - max(lease.silent_for[tree] for tree in lost)
+    found.last_renewal = _last_renewal(job, cluster, loss.lost)
     return found
 
 
-def _state(trees: Sequence[JobFacts]) -> str:
-    found = {tree.state for tree in trees}
-    if JobFacts.RUNNING in found:
-        return "running" if len(found) == 1 else "partial"
-    if found != {JobFacts.ENDED}:
-        return "lost"
-    return "failed" if any(tree.exit_code and not tree.signal for tree in trees) else "ended"
+def _last_renewal(job: ClusterJob, cluster: Cluster, lost: Sequence[int]) -> float | None:
+    """Return when the witnesses last heard of all `lost` trees, which times their death."""
+    lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
+    if lease and lease.incarnation == job.incarnation and lease.silent_for:
+        return time.time() - max(lease.silent_for[tree] for tree in lost)
+    return None

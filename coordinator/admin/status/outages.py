@@ -11,7 +11,8 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, saved_at
-from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode, proofs_of
+from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING, Outage
 from cw_snapshot.snapshot.findings import Finding
 
 
@@ -55,7 +56,7 @@ class NodeOverview:
 
 
 @dataclass(slots=True)
-class JobSurvey:
+class JobAnswers:
     """What the nodes say of a job; see the fields of `JobOverview`."""
 
     job: str
@@ -99,35 +100,67 @@ def assess_outage(
     :param runner: whether a policy runner is active. If not, what one has saved may be out of date.
     """
     known = job.outage if job.state != "running" else None
+    of_policy = known if runner else None
     gone = [name for name in job.nodes if name in nodes and nodes[name].is_gone]
-    lost = [*dict.fromkeys([*gone, *job.lost_trees, *(known.nodes if known and runner else ())])]
+    lost = list(dict.fromkeys([*gone, *job.lost_trees, *(of_policy.nodes if of_policy else ())]))
     if not (lost and job.should_run):
         return None
-    since, saved = known.since if known else job.last_renewal, saved_at(job)
+    since = known.since if known else job.last_renewal
+    saved = saved_at(job)
     redo = None if since is None or saved is None else max(0.0, since - saved)
     found = OutageReport(job.id, lost, _cause(lost, nodes), since, redo)
-    silent = [name for name in lost if name in nodes and not nodes[name].answers]
-    unproven = [name for name in silent if nodes[name].condition is not NodeCondition.OFF]
     if not store_usable:
-        if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
-            return None  # our copy of its record is from before a recovery or migration
-        why = "Nothing is recovered while the store is away."
-        return replace(found, waits_for="the cluster's store", why=why, command="cw-snapshot doctor")
-    if known and runner and known.code != RECOVERING:
-        condition = _if_off(unproven or lost) if known.code in NO_PROOF else ""
-        if known.code in NO_SPARE:
-            condition = "Free a spare, and the policy goes on. Or put an idle node for NODE"
-        found = replace(found, waits_for=known.waits_for, why=known.message, by_policy=True)
-        return replace(found, command=known.command, condition=condition)
-    # A recovery without proof waits for a while before it is refused.
-    needs_proof = unproven if not job.lease else []
-    options = [word for name in needs_proof for word in ("--assume-dead", name)]
+        return _without_store(found, job, nodes)
+    unproven = _unproven(lost, nodes)
+    if of_policy and of_policy.code != RECOVERING:
+        return _blocked_policy(found, of_policy, unproven)
+    # With a lease, a recovery gets its proof by waiting.
+    return _recovery(found, job, of_policy, [] if job.lease else unproven, runner=runner)
+
+
+def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[str]:
+    """Return the lost nodes for which `recover` would ask. The page knows only the marks, which count for
+    every kind of job.
+    """
+    silent = {
+        name: SilentNode(marked_off=nodes[name].condition is NodeCondition.OFF)
+        for name in lost
+        if name in nodes and not nodes[name].answers
+    }
+    proofs = proofs_of(JobKind.PROCESSES, silent)
+    return [name for name in silent if name not in proofs]
+
+
+def _without_store(
+    found: OutageReport, job: JobOverview, nodes: Mapping[str, NodeOverview]
+) -> OutageReport | None:
+    if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
+        return None  # our copy of its record is from before a recovery or migration
+    why = "Nothing is recovered while the store is away."
+    return replace(found, waits_for="the cluster's store", why=why, command="cw-snapshot doctor")
+
+
+def _blocked_policy(found: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
+    condition = ""
+    if outage.code in NO_PROOF:
+        condition = _if_off(unproven or found.nodes)
+    elif outage.code in NO_SPARE:
+        condition = "Free a spare, and the policy goes on. Or put an idle node for NODE"
+    found = replace(found, waits_for=outage.waits_for, why=outage.message, by_policy=True)
+    return replace(found, command=outage.command, condition=condition)
+
+
+def _recovery(
+    found: OutageReport, job: JobOverview, of_policy: Outage | None, unproven: Sequence[str], *, runner: bool
+) -> OutageReport:
+    """Say who recovers the job, or else give the command for it."""
+    options = [word for name in unproven for word in ("--assume-dead", name)]
     command = shlex.join(["cw-snapshot", "recover", job.id, *options])
-    found = replace(found, command=command, condition=_if_off(needs_proof))
-    if known and runner and needs_proof:
-        return replace(found, waits_for=f"proof that {_subject(needs_proof)} dead", by_policy=True)
-    if known and runner:
-        return replace(found, waits_for=known.waits_for, command="", by_policy=True)
+    found = replace(found, command=command, condition=_if_off(unproven))
+    if of_policy and unproven:  # its recovery waits for a while before it is refused
+        return replace(found, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
+    if of_policy:
+        return replace(found, waits_for=of_policy.waits_for, command="", by_policy=True)
     if busy := next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None):
         return replace(found, waits_for="its recovery", command=f"cw-snapshot wait {busy.id}", condition="")
     return replace(found, why="No policy has taken it up." if runner else "No policy runner is running.")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.admin.status import remote_status
-from cw_snapshot.coordinator.admin.status.outages import JobSurvey, NodeOverview, OutageReport, assess_outage
+from cw_snapshot.coordinator.admin.status.outages import JobAnswers, NodeOverview, OutageReport, assess_outage
 from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.admin.status.risk import (
     JobOverview,
@@ -328,7 +328,7 @@ class _OverviewReader:
         self._job(str(record["job"])).operations.append(event)
 
     def ask_nodes(self) -> None:
-        def survey() -> Iterator[NodeOverview | JobSurvey | str]:
+        def survey() -> Iterator[NodeOverview | JobAnswers | str]:
             from cw_snapshot.coordinator.admin.status import cluster_status  # it imports gRPC
 
             return cluster_status.survey(self._settings, self._on_nodes, store_usable=self._store_usable)

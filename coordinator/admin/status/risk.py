@@ -131,8 +131,8 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     """
     if not job.may_run:
         return _risk_of_ended_job(job, now)
-    risks, doubts, loss = list[str](), list[str](), None
-    saved = saved_at(job)
+    risks: list[str] = []
+    doubts: list[str] = []
     if job.state == "unknown":
         risks.append("can't tell whether it runs")
     for finding in job.findings:
@@ -142,38 +142,52 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
             risks.append(f"it can't be taken: {finding.what}")
         else:
             doubts.append(finding.what)
-    if job.snapshots is None:
-        risks.append("its snapshots could not be read")
-    elif job.started is not None:
-        loss = max(0.0, now - (saved or job.started))
-        due = _next_snapshot_deadline(job.stats, job.started, saved)
-        if saved is None and job.restored_from:
-            risks.append("the snapshot it was restored from is gone or bad")
-            loss = None
-        elif saved is None and runner and due is not None and now <= due:
-            doubts.append("waiting for its first snapshot")
-        elif saved is None:
-            risks.append("no good snapshot of this run")
-        elif saved > now + _SLACK:
-            risks.append("its snapshot is dated in the future: a clock is wrong")
-            loss = None
-        elif due is not None and now > due:
-            risks.append("its next snapshot is overdue")
-    if job.snapshots and job.snapshots[-1].failed:
-        risks.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
-    failing = set(job.stats.failing)
-    takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
-    if takes and takes[-1].failed and takes[-1].at >= int(saved or job.started or 0):
-        failing.add("take")
-    risks += [f"the last {task} failed" for task in sorted(failing)]
+    loss, level, problem = _unsaved_work(job, now, runner=runner)
+    if problem:
+        (risks if level is RiskLevel.RISK else doubts).append(problem)
+    risks += _failures(job)
     doubts += [obstacle.headline for obstacle in job.obstacles]
     if not job.stats.schedule:
         doubts.append("no schedule")
     elif not runner:
         risks.append("the policy runner is not running")
-    return Risk(
-        job, RiskLevel.RISK if risks else RiskLevel.WATCH if doubts else RiskLevel.SAFE, risks + doubts, loss
-    )
+    if risks:
+        return Risk(job, RiskLevel.RISK, risks + doubts, loss)
+    return Risk(job, RiskLevel.WATCH if doubts else RiskLevel.SAFE, doubts, loss)
+
+
+def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float | None, RiskLevel, str]:
+    """Return the seconds of work that no snapshot holds, if known, and what is wrong with that."""
+    if job.snapshots is None:
+        return None, RiskLevel.RISK, "its snapshots could not be read"
+    if job.started is None:
+        return None, RiskLevel.SAFE, ""
+    saved = saved_at(job)
+    loss = max(0.0, now - (saved or job.started))
+    due = _next_snapshot_deadline(job.stats, job.started, saved)
+    if saved is None:
+        if job.restored_from:
+            return None, RiskLevel.RISK, "the snapshot it was restored from is gone or bad"
+        if runner and due is not None and now <= due:
+            return loss, RiskLevel.WATCH, "waiting for its first snapshot"
+        return loss, RiskLevel.RISK, "no good snapshot of this run"
+    if saved > now + _SLACK:
+        return None, RiskLevel.RISK, "its snapshot is dated in the future: a clock is wrong"
+    if due is not None and now > due:
+        return loss, RiskLevel.RISK, "its next snapshot is overdue"
+    return loss, RiskLevel.SAFE, ""
+
+
+def _failures(job: JobOverview) -> list[str]:
+    found = []
+    if job.snapshots and job.snapshots[-1].failed:
+        found.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
+    failing = set(job.stats.failing)
+    takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
+    # A take by hand is not in the policy's statistics. It counts unless a snapshot has been made since.
+    if takes and takes[-1].failed and takes[-1].at >= int(saved_at(job) or job.started or 0):
+        failing.add("take")
+    return found + [f"the last {task} failed" for task in sorted(failing)]
 
 
 def saved_at(job: JobOverview) -> float | None:

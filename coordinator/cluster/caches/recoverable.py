@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import Literal, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, is_too_old
 from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
 from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
 from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_name, repository_url
@@ -64,6 +64,10 @@ class RecoverySources:
     """
     outdated: bool = False
     """Whether the store, which did not answer, is known to have a newer snapshot than these."""
+    complete: bool = True
+    """Whether the store and all caches have answered, so that waiting longer would find no more."""
+    unusable: Collection[str] = ()
+    """The snapshots that `notes` names as passed over."""
 
 
 @contextmanager
@@ -90,7 +94,9 @@ def recovery_sources(
     )
     snapshots = search.candidates()
     with search.repository() as repository:
-        yield RecoverySources(snapshots, search.notes, repository, search.outdated)
+        yield RecoverySources(
+            snapshots, search.notes, repository, search.outdated, search.complete, search.unusable
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,11 +158,10 @@ class _SnapshotSearch:
         self.whole: dict[str, CacheLocations] = {}
         self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
-        self.notes += [
-            f"the cache of {node} could not be asked: {error.message}"
-            for node, error in inventory.errors.items()
-            if error.code not in ("agent-too-old", "unknown-topic")
-        ]
+        unasked = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
+        self.notes += [f"the cache of {node} could not be asked: {e.message}" for node, e in unasked.items()]
+        self.complete = not unasked
+        self.unusable: set[str] = set()
         pinned = [one for _, one in sorted(inventory.pinned.items())]
         here = [
             p for p in pinned if p.pin.repository == repository_name(settings) and inventory.is_complete(p)
@@ -182,6 +187,7 @@ class _SnapshotSearch:
             why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
             more = ", although it has a newer one" if newer else ""
             self.outdated |= newer
+            self.complete = False
             self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
             return None
 
@@ -190,38 +196,49 @@ class _SnapshotSearch:
         flagged = {one.pin.snapshot for one in self._pinned if DURABLE in one.flags}
         durable = listing.snapshots if listing else flagged
         faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
-        commits: dict[str, Commit] = {}
-        for one in self._pinned:
-            if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
-                continue
-            if not one.pin.has_commit:
-                if not (listing and snapshot in durable):
-                    self.notes.append(f"snapshot {snapshot} can't be used: no living node has its commit")
-                continue
-            try:
-                commits[snapshot] = one.pin.pending_commit(self.opened.cipher)
-            except IntegrityError as error:
-                self.notes.append(f"in the caches: {error.message}")
-                continue
-            if fault := self._locate(
-                one, commits[snapshot], in_store=listing is not None and snapshot in durable
-            ):
-                faults[snapshot] = fault
+        commits = self._cached_commits(durable, flagged - durable, faults)
         if listing:
             self._read_commits(listing, commits, faults)
-        seen = list(filter(is_visible, commits.values()))
-        cached_commits = [commit for commit in seen if commit.snapshot not in durable]
+        visible = list(filter(is_visible, commits.values()))
+        in_store = [commit for commit in visible if commit.snapshot in durable]
+        only_cached = [commit for commit in visible if commit.snapshot not in durable]
         found: list[RecoverySnapshot] = []
-        for commit in reversed(
-            in_order_with_cached([c for c in seen if c.snapshot in durable], cached_commits)
-        ):
+        for commit in reversed(in_order_with_cached(in_store, only_cached)):
             if commit.snapshot not in faults:
                 found.append(
                     RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
                 )
-            elif not found:
-                self.notes.append(f"snapshot {commit.snapshot} can't be used: {faults[commit.snapshot]}")
+            elif not found:  # only what is newer than the best is a loss
+                self._pass_over(commit.snapshot, faults[commit.snapshot])
         return found
+
+    def _pass_over(self, snapshot: str, why: str) -> None:
+        self.unusable.add(snapshot)
+        self.notes.append(f"snapshot {snapshot} can't be used: {why}")
+
+    def _cached_commits(
+        self, durable: Collection[str], deleted: Collection[str], faults: dict[str, str]
+    ) -> dict[str, Commit]:
+        """Return the commits in the caches by snapshot, and add to `faults` why one can't be restored."""
+        commits = {}
+        for pinned in self._pinned:
+            snapshot = pinned.pin.snapshot
+            if snapshot in deleted:
+                continue
+            in_store = self._listing is not None and snapshot in durable
+            if not pinned.pin.has_commit:
+                if not in_store:
+                    self._pass_over(snapshot, "no living node has its commit")
+                continue
+            try:
+                commits[snapshot] = pinned.pin.pending_commit(self.opened.cipher)
+            except IntegrityError as error:
+                self.unusable.add(snapshot)
+                self.notes.append(f"in the caches: {error.message}")
+                continue
+            if fault := self._locate(pinned, commits[snapshot], in_store=in_store):
+                faults[snapshot] = fault
+        return commits
 
     def _locate(self, one: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
         """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""

@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.diagnostics.fabric.verdict import (
     Symptom,
 )
 from cw_snapshot.coordinator.diagnostics.links.bandwidth import missing_nics
-from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
+from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ALWAYS_ON,
@@ -82,6 +82,25 @@ class ProbeRun:
     notes: list[str] = field(default_factory=list)
     """What the probes can't show, but should be known."""
 
+    def _open_ports(self, networks: Networks, nodes: list[str], seconds: float) -> dict[NicUnderTest, int]:
+        """Have the nodes open a port on each NIC of these networks, and note who is left out."""
+        own: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
+        for nic in (nic for members in networks.values() for nic in members):
+            own[nic.node][nic.name] = nic
+        self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, nodes)}
+        self.left_out |= dict.fromkeys(set(nodes) - own.keys(), "it has no chosen NIC like another node's")
+        questions = {
+            node: ProbeOpenQuestion(
+                run=self.id, nics={n.name: n.ip for n in nics.values()}, seconds=seconds + _GRACE_SECONDS
+            )
+            for node, nics in own.items()
+        }
+        ports: dict[NicUnderTest, int] = {}
+        for node, opened in self._set_up(probes.PROBE_OPEN, questions).items():
+            ports |= {own[node][name]: port for name, port in opened["ports"].items()}
+            self.left_out |= {f"{node}:{name}": why for name, why in opened["errors"].items()}
+        return ports
+
     def start(self, choice: str, dscp: int, seconds: float) -> str:
         """Plan the flows of the chosen NICs, start them, and return a line that says what runs.
 
@@ -97,22 +116,9 @@ class ProbeRun:
         if not (networks := routed_networks(list(mtus))):
             names = sorted({nic["name"] for answer in facts.values() for nic in answer["nics"]})
             raise NothingToProbeError(evidence=[f"the nodes have {', '.join(names[:20])}"])
-        own: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
-        for nic in (nic for members in networks.values() for nic in members):
-            own[nic.node][nic.name] = nic
-        self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, list(facts))}
-        self.left_out |= dict.fromkeys(facts.keys() - own.keys(), "it has no chosen NIC like another node's")
-        questions = {
-            node: ProbeOpenQuestion(
-                run=self.id, nics={n.name: n.ip for n in nics.values()}, seconds=seconds + _GRACE_SECONDS
-            )
-            for node, nics in own.items()
-        }
-        ports: dict[NicUnderTest, int] = {}
-        for node, opened in self._set_up(probes.PROBE_OPEN, questions).items():
-            ports |= {own[node][name]: port for name, port in opened["ports"].items()}
-            self.left_out |= {f"{node}:{name}": why for name, why in opened["errors"].items()}
-        plans, key = plan_flows(networks, ports, mtus, secrets.randbits(32)), secrets.token_hex(16)
+        ports = self._open_ports(networks, list(facts), seconds)
+        plans = plan_flows(networks, ports, mtus, secrets.randbits(32))
+        key = secrets.token_hex(16)
         per_tick = _PER_TICK_ALWAYS_ON if self.id == ALWAYS_ON else _PER_TICK_IN_TEST
         starts = {
             node: ProbeStartQuestion(run=self.id, key=key, per_tick=per_tick, dscp=dscp, nics=nics)

@@ -70,6 +70,21 @@ class InconclusiveFinding:
 
     evidence: str
     candidates: list[FabricLink] = field(default_factory=list)
+    left_out: str = ""
+    """The node or NIC that it names as not probed."""
+
+
+@dataclass(slots=True)
+class _Suspicions:
+    """The parts of a `NetworkVerdict` that grow with each symptom."""
+
+    faults: list[FabricFault] = field(default_factory=list)
+    doubts: list[InconclusiveFinding] = field(default_factory=list)
+    unnamed: list[FabricFault] = field(default_factory=list)
+    affected: dict[FabricLink, set[str]] = field(default_factory=dict)
+    flows: list[int] = field(default_factory=list)
+    marks: dict[int, bool] = field(default_factory=dict)
+    """For each suspected link, whether its fault is certain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,39 +205,15 @@ class FabricAnalysis:
 
     def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
         flows, table, count = self.flows, self.table, len(self.table.kinds)
-        faults, doubts, marks, suspect_flows = [], [], dict[int, bool](), []
-        affected, unnamed = dict[FabricLink, set[str]](), []
+        found = _Suspicions()
         for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
-            faults.append(
-                FabricFault(self._link(nic, self.look_up), "loss", 1.0, "the NIC is down, or has no carrier")
-            )
-            marks |= {nic: True, len(flows.nics) + nic: True}
+            link = self._link(nic, self.look_up)
+            found.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
+            found.marks |= {nic: True, len(flows.nics) + nic: True}
         for symptom in symptoms:
-            probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
-            floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
-            for suspect in find_suspects(table.paths, probes, bad, count, floor):
-                links = [self._link(one, self.look_up) for one in suspect.links[:MAX_CANDIDATES]]
-                evidence = self._evidence(symptom, suspect)
-                fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
-                if suspect.certain:
-                    faults.append(fault)
-                else:
-                    doubts.append(InconclusiveFinding(evidence, links))
-                    if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
-                        unnamed.append(replace(fault, evidence=f"{evidence}; or on another between switches"))
-                affected |= self._affected(links[0], suspect)
-                marks |= {one: marks.get(one) or suspect.certain for one in suspect.links[:MAX_CANDIDATES]}
-                suspect_flows += flows.ids[suspect.flows].tolist()
-            # Flows whose route is not known can name no link, but do not clear any either.
-            tried, failed = (int(values[table.pathless].sum()) for values in (probes, bad))
-            if failed >= 3 + 3 * floor * tried:
-                what = "lost" if symptom == "loss" else "late"
-                doubts.append(
-                    InconclusiveFinding(
-                        f"{failed:,} probes {what} on flows whose route is changing, or has a switch "
-                        "that does not answer traces"
-                    )
-                )
+            self._examine(symptom, found)
+        doubts = found.doubts
+        marks = found.marks
         if flows.sent.any() and (flows.hops < 0).all():
             doubts = [
                 InconclusiveFinding(
@@ -252,7 +243,7 @@ class FabricAnalysis:
         ]
         bounds = (lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]
         return NetworkVerdict(
-            faults=faults,
+            faults=found.faults,
             doubts=doubts,
             seconds=flows.seconds,
             seen=int(seen.sum()),
@@ -264,11 +255,41 @@ class FabricAnalysis:
             untraced=table.untraced,
             silent=self.silent,
             drawn=list(self._drawn(marks, seen.tolist())),
-            suspect_flows=suspect_flows,
+            suspect_flows=found.flows,
             nodes=frozenset(nic.node for nic in flows.nics),
-            affected=affected,
-            unnamed=unnamed,
+            affected=found.affected,
+            unnamed=found.unnamed,
         )
+
+    def _examine(self, symptom: Symptom, found: _Suspicions) -> None:
+        """Add the links that lose probes, or else those that delay them."""
+        flows = self.flows
+        table = self.table
+        probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
+        floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
+        for suspect in find_suspects(table.paths, probes, bad, len(table.kinds), floor):
+            numbers = suspect.links[:MAX_CANDIDATES]
+            links = [self._link(number, self.look_up) for number in numbers]
+            evidence = self._evidence(symptom, suspect)
+            fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
+            if suspect.certain:
+                found.faults.append(fault)
+            else:
+                found.doubts.append(InconclusiveFinding(evidence, links))
+                if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
+                    found.unnamed.append(
+                        replace(fault, evidence=f"{evidence}; or on another between switches")
+                    )
+            found.affected |= self._affected(links[0], suspect)
+            found.marks |= {number: found.marks.get(number) or suspect.certain for number in numbers}
+            found.flows += flows.ids[suspect.flows].tolist()
+        # Flows whose route is not known can name no link, but do not clear any either.
+        tried = int(probes[table.pathless].sum())
+        failed = int(bad[table.pathless].sum())
+        if failed >= 3 + 3 * floor * tried:
+            what = "lost" if symptom == "loss" else "late"
+            where = "on flows whose route is changing, or has a switch that does not answer traces"
+            found.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
         """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
@@ -333,7 +354,9 @@ class FabricAnalysis:
         required, flows = set(self.required), self.flows
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
-            yield InconclusiveFinding(f"{absent[0]} is left out{more}: {self.silent[absent[0]]}")
+            yield InconclusiveFinding(
+                f"{absent[0]} is left out{more}: {self.silent[absent[0]]}", left_out=absent[0]
+            )
         if (few := [link for link, node in unseen.items() if node in required or not required]) or not enough:
             yield InconclusiveFinding(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",

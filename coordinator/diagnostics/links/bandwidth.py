@@ -175,21 +175,11 @@ def run_link_test(
             for paths in cycle(plan):
                 if time.monotonic() - began >= at_least or not test.measure(paths, length):
                     break
-            # Other load can only slow a path, so its best result counts.
-            for _ in range(_REPEATS):
-                bad = PathComparison(networks, test.results, factor).bad
-                for paths in plan:
-                    test.measure([path for path in paths if path in bad], length)
+            _repeat_bad_paths(test, networks, plan, length, factor)
         finally:
             test.close()
     found = PathComparison(networks, test.results, factor)
-    notes = [
-        f"{nic} ({nic.address}) was not tested: it is alone in its subnet, or its address is not unique"
-        for nic in nics
-        if nic not in tested
-    ]
-    if once := sum(test.tries[path] == 1 for path in found.bad):
-        notes.append(f"there was no time to measure {once} bad paths again")
+    notes = _notes([nic for nic in nics if nic not in tested], found, test)
     faults = [*missing, *found.faults()]
     return LinkTestReport(found, faults, test.tries, notes, time.monotonic() - began)
 
@@ -285,3 +275,21 @@ class _LinkTest:
         self._deadline += _CLOSING
         with suppress(CwError):  # a node that misses this stops listening at the deadline
             self.ask(topics.LINK_CLOSE, {node: LinkTestQuestion(key=self.key) for node in self._clients})
+
+
+def _repeat_bad_paths(
+    test: _LinkTest, networks: Networks, plan: Sequence[Sequence[NicPath]], length: float, factor: float
+) -> None:
+    """Other load can only slow a path, so its best result counts."""
+    for _ in range(_REPEATS):
+        bad = PathComparison(networks, test.results, factor).bad
+        for paths in plan:
+            test.measure([path for path in paths if path in bad], length)
+
+
+def _notes(untested: Sequence[NicUnderTest], found: PathComparison, test: _LinkTest) -> list[str]:
+    why = "it is alone in its subnet, or its address is not unique"
+    notes = [f"{nic} ({nic.address}) was not tested: {why}" for nic in untested]
+    if once := sum(test.tries[path] == 1 for path in found.bad):
+        notes.append(f"there was no time to measure {once} bad paths again")
+    return notes

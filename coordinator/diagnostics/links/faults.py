@@ -142,17 +142,25 @@ def _suspects(
     if bad.issuperset(paths):
         yield "switch", nics
         return
-    tried = Counter(end for path in paths for end in enumerate(path))
-    failed = Counter(end for path in paths if path in bad for end in enumerate(path))
     sides = _sides(nics, (path for path in paths if path not in bad and path[::-1] not in bad))
     for side in sides[:-1]:
         if len(side) > 1:
             nics -= side
             yield "switch", side
-    # As sender or as receiver, nearly all of its paths are bad. The worst first: it may explain the others.
+    for nic in _mostly_failing(paths, bad):
+        if nic in nics:
+            yield "nic", {nic}
+
+
+def _mostly_failing(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[NicUnderTest]:
+    """Yield the NICs nearly all of whose paths are bad, as sender or as receiver. The worst comes first: it
+    may explain the others.
+    """
+    tried = Counter(end for path in paths for end in enumerate(path))
+    failed = Counter(end for path in paths if path in bad for end in enumerate(path))
     for end in sorted(failed, key=lambda end: (-failed[end] / tried[end], end)):
-        if end[1] in nics and failed[end] > max(1, 0.8 * tried[end]):
-            yield "nic", {end[1]}
+        if failed[end] > max(1, 0.8 * tried[end]):
+            yield end[1]
 
 
 def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:

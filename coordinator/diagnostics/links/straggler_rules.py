@@ -161,14 +161,22 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
     if everyone != {rank for split in splits for rank in split.late + split.waiting}:
         return unknown(f"too few collectives: it takes {SLICES} of them, over at least {MIN_SECONDS} s")
     uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
-    if not uneven:
-        if _compared_with(min(everyone), splits) != everyone:
-            return unknown("too few collectives join all ranks; those that could be compared are equal")
-        if any(split.with_longest >= _LATE for split in splits):
-            return unknown("there was one long wait: a pause, or too few steps in this time")
-        most = max(split.share for split in splits)
-        why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
-        return Straggler("none", evidence=[why])
+    return _name_late_ranks(uneven, everyone) if uneven else _clear_all_ranks(splits, everyone)
+
+
+def _clear_all_ranks(splits: Sequence[_RankSplit], everyone: set[RankId]) -> Straggler:
+    """No communicator has late ranks. Say that none is slow only if all were compared, and long enough."""
+    if _compared_with(min(everyone), splits) != everyone:
+        return unknown("too few collectives join all ranks; those that could be compared are equal")
+    if any(split.with_longest >= _LATE for split in splits):
+        return unknown("there was one long wait: a pause, or too few steps in this time")
+    most = max(split.share for split in splits)
+    why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
+    return Straggler("none", evidence=[why])
+
+
+def _name_late_ranks(uneven: Sequence[_RankSplit], everyone: set[RankId]) -> Straggler:
+    """Name a rank or a node only if it explains all waiting."""
     # A rank that waits in one communicator comes late to the next, through no fault of its own.
     late = {rank for split in uneven if split.steady for rank in split.late}
     late -= {rank for split in uneven for rank in split.waiting}

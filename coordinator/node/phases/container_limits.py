@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since
@@ -38,6 +38,7 @@ class ContainerTooSmallError(CwError):
 
     code = "container-too-small"
     exit_code = ExitCode.REFUSED
+    blames = Blame.NODE
 
 
 def restored_bytes(streams: Iterable[ManifestStream]) -> int:

@@ -147,33 +147,22 @@ class RestoreParticipant(Participant):
         assert self._node is not None and self._reader is not None, "PLAN comes first"
         return self._node, self._reader
 
-    def _plan(self) -> RestorePlanResult:
-        request, new = self._request, self._request.addresses
-        repository = self._context.repository()
-        reader = open_tree(repository, request.manifest)
-        if request.plan_only:
-            log = Path(self._record.get("log", os.devnull))
-            status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
-        else:
-            recover_dead_operations()
-            wait_for_remaining_processes(self._store, request.job)
-            _, own = self._store.next_incarnation(request.job, request.incarnation)
-            log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
-            log = container_log(own) if request.into else log
-            self._own = own
-        self._log = log
+    def _tree_restore(self, reader: TreeReader, status: Path) -> TreeRestore:
+        """Return the restore of the tree, with the rights of the user who has asked for it."""
+        request = self._request
+        new = request.addresses
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
         files = sum(stream.size or 0 for stream in reader.streams.values())
         pages = sum(int(s.extents["pages"].sum()) for s in reader.streams.values() if s.size is None)
         size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, files)
         around = caller_context.current
         groups = (around.gid, *around.groups) if around else ()
-        node = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
+        return restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
             name=self._context.name,
             limits=deadlines.restore_limits(size),
-            log=log,
+            log=self._log,
             status=status,
             log_level=self._settings.criu_log_level,
             guard_log=self._context.guard_log,
@@ -187,6 +176,23 @@ class RestoreParticipant(Participant):
             inherited=around.inherited if around else DEFAULT_SETTINGS if caller_context.identity else None,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
+
+    def _plan(self) -> RestorePlanResult:
+        request = self._request
+        repository = self._context.repository()
+        reader = open_tree(repository, request.manifest)
+        if request.plan_only:
+            log = Path(self._record.get("log", os.devnull))
+            status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
+        else:
+            recover_dead_operations()
+            wait_for_remaining_processes(self._store, request.job)
+            _, own = self._store.next_incarnation(request.job, request.incarnation)
+            log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
+            log = container_log(own) if request.into else log
+            self._own = own
+        self._log = log
+        node = self._tree_restore(reader, status)
         self._node, self._reader = node, reader
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
         memory = min(room, self._settings.limit_memory or _MOST_PREFETCHED)

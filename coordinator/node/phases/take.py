@@ -442,15 +442,18 @@ class TakeParticipant(Participant):
 
     # -- after a failure ----------------------------------------------------------------
 
+    def _explain_before_start(self, error: BaseException) -> BaseException:
+        gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)
+        if isinstance(error, CwError) and gone and self._root_start and self._job_ended():
+            return JobEndedError(cause=error.message)
+        return error
+
     def explain(self, error: BaseException) -> BaseException:
         """Turn the cause of a failed take into an error that also says whether the job still runs. Call this
         after :meth:`undo`, and only for a job that has just this one tree.
         """
         if self._node is None:  # it was never touched
-            gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)
-            if isinstance(error, CwError) and gone and self._root_start and self._job_ended():
-                return JobEndedError(cause=error.message)
-            return error
+            return self._explain_before_start(error)
         if isinstance(error, OSError):
             error = SystemFailedError(error)
         if not isinstance(error, CwError):

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.errors import LimitError
+from cw_snapshot.errors import LimitError, Retry
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
 
@@ -72,7 +72,7 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
     with socket.socket(fileno=int(fd)) as agent:
         agent.send(json.dumps([kind, owner]).encode())
         if refusal := json.loads(agent.recv(_MESSAGE) or "null"):
-            raise LimitError(**refusal)
+            raise LimitError(**refusal, retry=Retry.LATER)
 
 
 def caller_of(pid: int, uid: int) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.jobs.user_view import running_jobs_of
 from cw_snapshot.coordinator.records.owners import ROOT
-from cw_snapshot.errors import LimitError
+from cw_snapshot.errors import LimitError, Retry
 
 
 def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
@@ -21,4 +21,6 @@ def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
         return
     if (count := len(running_jobs_of(settings.state_dir, owner) - {job})) >= settings.user_jobs:
         fix = "stop a job (`cw-snapshot ps` lists yours), or ask an administrator to raise the setting."
-        raise LimitError("user_jobs", str(settings.user_jobs), f"{count + 1} running jobs", fix)
+        raise LimitError(
+            "user_jobs", str(settings.user_jobs), f"{count + 1} running jobs", fix, retry=Retry.LATER
+        )

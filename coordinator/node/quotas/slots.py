@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from cw_snapshot.errors import LimitError
+from cw_snapshot.errors import LimitError, Retry
 
 _MINUTE = 60.0
 
@@ -43,9 +43,9 @@ class SlotCounter:
         """
         if not self.has_room(limit, owner):
             if (held := self._held[limit, owner]) >= limit.each:
-                raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix)
+                raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix, retry=Retry.LATER)
             found = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
-            raise LimitError(limit.name, str(limit.total), found, limit.fix)
+            raise LimitError(limit.name, str(limit.total), found, limit.fix, retry=Retry.LATER)
         self._held[limit, owner] += 1
         self._totals[limit] += 1
 
@@ -82,4 +82,6 @@ class RateLimiter:
             fix = (
                 "ask less often; `cw-snapshot wait` needs no polling. An administrator can raise the setting."
             )
-            raise LimitError(self._name, f"{self._per_minute} a minute", "more requests", fix)
+            raise LimitError(
+                self._name, f"{self._per_minute} a minute", "more requests", fix, retry=Retry.LATER
+            )

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
-from cw_snapshot.coordinator.cluster.node_survey import survey_nodes
+from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
@@ -249,7 +249,8 @@ class _Migration:
         except Exception as error:
             self._done.raised = error
         defer_signals()
-        gpu, applied = self._request.gpu, False
+        gpu = self._request.gpu
+        applied = False
         try:
             settled = self._commit.conclude(
                 self._done.barrier,
@@ -275,24 +276,32 @@ class _Migration:
         if settled is not None:
             self._report.notes += refuse_if_waiting(job, settled)
         if settled is not None and settled.verdict is MigrationOutcome.WENT:
-            if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
-                evidence = [line for error in lost for line in (error.message, *error.evidence)]
-                raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
-            self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
+            self._report_after_commit(job)
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
-            if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
-                state, why = "was not migrated", self._done.barrier.why
-                raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
-            aborted = failures.migration_error(self._done)
-            if gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
-                self._refuse_if_ranks_lost(job)
-            raise aborted from self._done.raised
+            self._raise_abort(job)
         if self._plan_only:
             self._report.findings += self._too_slow()
             return
         if gpu:
             self._confirm_ranks(job)
         self._refuse_if_lost(job)
+
+    def _report_after_commit(self, job: ClusterJob) -> None:
+        """The job has moved, so an error is only a note, unless ranks are lost."""
+        if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
+            evidence = [line for error in lost for line in (error.message, *error.evidence)]
+            raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
+        self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
+
+    def _raise_abort(self, job: ClusterJob) -> NoReturn:
+        """Say why the job has not moved. That it was harmed in the attempt matters more than the cause."""
+        if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
+            state, why = "was not migrated", self._done.barrier.why
+            raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
+        aborted = failures.migration_error(self._done)
+        if self._request.gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
+            self._refuse_if_ranks_lost(job)
+        raise aborted from self._done.raised
 
     def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
         cut, plans = self._done.results(migration_messages.CUT), self._of_sources(migration_messages.PLAN)
@@ -349,77 +358,90 @@ class _Migration:
         """Check the results so far, and prepare the inputs of the phase that is about to be sent."""
         self._executor.before_phase(phase)
         if phase is Phase.AHEAD:
-            planned = self._of_sources(migration_messages.PLAN)
-            sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
-            self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
-            if self._containers:
-                stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
-                self._findings += stopped
-            what, fix = (
-                "the job's connections would be mixed up with another program's",
-                "choose another node",
-            )
-            self._findings += [
-                Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
-            ]
-            self._findings += self._containers.warnings if self._containers else []
-            self._update_report()
-            if bad := remaining_refusals(self._report.findings, force=self._request.force):
-                raise MigrationRefusedError(bad)
-            self._executor.stage("measure" if self._plan_only else "ahead")
-            held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
-            if any(held):
-                self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
-            parts = {
-                t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
-                for t in planned
-            }
-            arriving = {
-                t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t], "paths": self._paths[t]})
-                for t, plan in planned.items()
-            }
-            self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})
+            self._check_plans()
+            self._before_precopy()
         elif phase is (Phase.CUT if self._request.gpu else Phase.OPEN):
-            self._update_report()
-            if bad := remaining_refusals(self._too_slow(), force=self._request.force):
-                raise MigrationRefusedError(bad)
-            if self._executor.store.cluster.shared:
-                plans = self._of_sources(migration_messages.PLAN)
-                self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
-            if self._containers:
-                self._containers.add_hosts()
-            self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
-            self._executor.stage("pause")
-            if self._request.gpu:
-                sizes = (plan["gpu_bytes"] for plan in self._of_sources(migration_messages.PLAN).values())
-                cut = CutInput(most_gpu_bytes=max(sizes))
-                self._transport.attach_inputs(dict.fromkeys(self._done.barrier.nodes, cut))
+            self._before_pause()
         elif phase is Phase.OPEN:
             self._executor.check_holds()  # the GPUs have taken a while
         elif phase is Phase.REBUILD:
-            ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
-            # The plan has seen only the connections of its own moment.
-            late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
-            if late and not self._request.force:
-                raise connections.LateOutsideConnectionError(evidence=late)
-            routes = partial(self._rerouting.routes, sockets=self._sockets)
-            changes = {name: routes(tree) for tree, name in enumerate(self._after)}
-            inputs: dict[str, RebuildInput] = {
-                name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
-                for name, own in changes.items()
-            }
-            leaving: dict[str, ContainerInput] = {}
-            if self._containers:
-                inputs[self._after[0]]["container"] = self._containers.first_part(
-                    self._job_after(self._sockets)
-                )
-                leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
-            self._transport.attach_inputs({**inputs, **leaving})
+            self._before_rebuild()
         elif phase is Phase.YIELD:
             defer_signals()  # finishing is now quicker than going back
             self._commit.prepare(self._opened(self._sockets))
         elif phase is Phase.COMPLETE:
             self._commit.record_commit()
+
+    def _check_plans(self) -> None:
+        """Refuse the migration if the nodes' plans together show that it would harm the job."""
+        planned = self._of_sources(migration_messages.PLAN)
+        sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
+        self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
+        if self._containers:
+            stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
+            self._findings += stopped
+        what = "the job's connections would be mixed up with another program's"
+        fix = "choose another node"
+        self._findings += [
+            Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
+        ]
+        self._findings += self._containers.warnings if self._containers else []
+        self._update_report()
+        if bad := remaining_refusals(self._report.findings, force=self._request.force):
+            raise MigrationRefusedError(bad)
+
+    def _before_precopy(self) -> None:
+        """Give each destination its source's plan."""
+        planned = self._of_sources(migration_messages.PLAN)
+        self._executor.stage("measure" if self._plan_only else "ahead")
+        held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
+        if any(held):
+            self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
+        parts = {
+            t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
+            for t in planned
+        }
+        arriving = {
+            t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t], "paths": self._paths[t]})
+            for t, plan in planned.items()
+        }
+        self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})
+
+    def _before_pause(self) -> None:
+        """The last checks that cost the job nothing."""
+        self._update_report()
+        if bad := remaining_refusals(self._too_slow(), force=self._request.force):
+            raise MigrationRefusedError(bad)
+        if self._executor.store.cluster.shared:
+            plans = self._of_sources(migration_messages.PLAN)
+            self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
+        if self._containers:
+            self._containers.add_hosts()
+        self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
+        self._executor.stage("pause")
+        if self._request.gpu:
+            sizes = (plan["gpu_bytes"] for plan in self._of_sources(migration_messages.PLAN).values())
+            cut = CutInput(most_gpu_bytes=max(sizes))
+            self._transport.attach_inputs(dict.fromkeys(self._done.barrier.nodes, cut))
+
+    def _before_rebuild(self) -> None:
+        """Check the dumped connections, and give each tree its routes."""
+        ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
+        # The plan has seen only the connections of its own moment.
+        late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
+        if late and not self._request.force:
+            raise connections.LateOutsideConnectionError(evidence=late)
+        routes = partial(self._rerouting.routes, sockets=self._sockets)
+        changes = {name: routes(tree) for tree, name in enumerate(self._after)}
+        inputs: dict[str, RebuildInput] = {
+            name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
+            for name, own in changes.items()
+        }
+        leaving: dict[str, ContainerInput] = {}
+        if self._containers:
+            inputs[self._after[0]]["container"] = self._containers.first_part(self._job_after(self._sockets))
+            leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
+        self._transport.attach_inputs({**inputs, **leaving})
 
     def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
         """Return the record of this migration, for migrating trees with these sockets."""

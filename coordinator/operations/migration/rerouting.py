@@ -180,6 +180,12 @@ class Rerouting:
                 evidence = f"{where} -> {flow.remote}:{flow.remote_port}"
                 yield _outside(flow.kind, evidence, may_reset=flow in idle)
 
+    def _needs_no_peer(self, flow: Flow, state: str) -> bool:
+        """One that is connecting starts over. A peer that has closed may have been a process of the job."""
+        peer_has_closed = flow.kind == "tcp" and state not in _RECEIVING
+        peer_was_here = ip_address(flow.local).is_loopback or flow.remote in self._new
+        return state == _CONNECTING or (peer_has_closed and peer_was_here)
+
     def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
         nodes, node = self._job.nodes, self._job.nodes[tree]
         kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
@@ -190,12 +196,12 @@ class Rerouting:
         ends |= set(self._ports(sockets))
         wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
         for flow, state in _flows(sockets[tree]):
-            if not flow.remote_port or flow.remote in kept or (flow.kind, *flow[3:]) in ends:
+            if not flow.remote_port or flow.remote in kept:
                 continue
-            loopback = ip_address(flow.local).is_loopback
-            # One that is connecting starts over. A peer that has closed may have been a process of the job.
-            done = flow.kind == "tcp" and state not in _RECEIVING and (loopback or flow.remote in self._new)
-            if not (done or state == _CONNECTING or (loopback and (flow.kind, flow.remote_port) in wild)):
+            peer_moves_along = (flow.kind, flow.remote, flow.remote_port) in ends or (
+                ip_address(flow.local).is_loopback and (flow.kind, flow.remote_port) in wild
+            )
+            if not (peer_moves_along or self._needs_no_peer(flow, state)):
                 yield flow
 
     def refuse_lost(
@@ -214,12 +220,7 @@ class Rerouting:
         queued = [one for one in ends if one.queued and not one.empty]
         in_transit.refuse(one for one in queued if one.within_node or one.remote in ours)
         if ends:  # the trees that stay check for themselves
-            flows = (
-                f for described in sockets.values() for f, state in _flows(described) if state in _RECEIVING
-            )
-            in_transit.refuse(
-                in_transit.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows})
-            )
+            in_transit.refuse(in_transit.awaited(ends, _receiving_ports(sockets)))
         outside = [flow for flows in self._inputs(sockets).outside.values() for flow in flows]
         if outside and resets_idle:
             idle = _idle(sockets)
@@ -289,13 +290,18 @@ class Rerouting:
                         if flow.local in (address, "::") or (flow.local == _ANY and ":" not in address):
                             yield flow.kind, address, flow.local_port
 
+    def _addresses_returned_to(self) -> set[str]:
+        """Return the addresses of the nodes to which a tree moves that was started there."""
+        pairs = zip(self._job.first_nodes, self._job.nodes, strict=False)
+        homes = (first for first, present in pairs if self._moves.get(present) == first)
+        return {address for node in homes for address in self._addresses[node]}
+
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         before = [one for one in map(Redirect._make, self._job.redirects) if one.port]
         # A UDP redirect leads to the port's alias, which never changes.
         yield from (r for r in before if r.kind == "udp" or not (r.to in self._new or self._is_in_the_way(r)))
-        fresh, job = [], self._job
-        returning = (a for a, b in zip(job.first_nodes, job.nodes, strict=False) if self._moves.get(b) == a)
-        homes = {address for node in returning for address in self._addresses[node]}
+        fresh = []
+        homes = self._addresses_returned_to()
         for kind, address, port in ports:
             former = [a for a, to in self._job.former_addresses.items() if to == address]
             if kind == "udp":
@@ -304,7 +310,7 @@ class Rerouting:
             known = [r.address for r in before if (r.kind, r.to, r.port) == (kind, address, port)]
             new = self._new[address]
             # Else it is back where the job has always known it.
-            if known[:1] != [new] or (job.first_nodes and new not in homes):
+            if known[:1] != [new] or (self._job.first_nodes and new not in homes):
                 yield from (Redirect(kind, a, port, new) for a in known)
                 fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
                 fresh.append(Redirect(kind, address, port, new))
@@ -362,6 +368,14 @@ def _flows(sockets: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Flow, str]]:
             and (flow := flow_of(described)).local_port
         ):
             yield flow, described["state"]
+
+
+def _receiving_ports(sockets: Sockets) -> set[tuple[int, int]]:
+    """Return the local and the remote port of each connection that may still get data."""
+    flows = (
+        flow for described in sockets.values() for flow, state in _flows(described) if state in _RECEIVING
+    )
+    return {(flow.local_port, flow.remote_port) for flow in flows}
 
 
 def _idle(sockets: Sockets) -> set[Flow]:

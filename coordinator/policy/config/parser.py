@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from cw_snapshot.coordinator.config.input_files import POLICY, first_errors
 from cw_snapshot.coordinator.config.strict_yaml import KeyPath, YamlError, read_yaml
 from cw_snapshot.coordinator.host.trusted_paths import check_parents
-from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.model import JobPolicy, PolicyDocument, PolicyOptions
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
@@ -89,6 +89,33 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
     return document
 
 
+def _needs_more(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the settings of a policy that need another one, with their paths below the policy."""
+    schedule = policy.schedule or defaults.schedule
+    triggers = defaults.triggers if policy.triggers is None else policy.triggers
+    recovers = (policy.on_node_loss or defaults.on_node_loss) == "recover"
+    moves = policy.migrate or defaults.migrate
+    # Only a policy that does nothing but migrate can do without snapshots.
+    if schedule is None and not triggers and (recovers or not moves):
+        yield (), "has neither a schedule nor triggers, and the defaults have none"
+    recover = policy.recover or defaults.recover
+    watches_gpus = moves and "gpu" in moves.on
+    if recovers and recover and recover.failed_gpus and not watches_gpus:
+        yield ("recover",), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
+    gpu = defaults.gpu if policy.gpu is None else policy.gpu
+    if moves and moves.live_gpu and not (gpu and schedule):
+        yield ("migrate",), "live_gpu needs `gpu: true`, and a schedule for snapshots"
+
+
+def _does_nothing(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the settings of a policy that have no effect, with their paths below the policy."""
+    on_loss = policy.on_node_loss or defaults.on_node_loss
+    if on_loss is None and policy.recover:
+        yield ("recover",), "does nothing without `on_node_loss: recover`"
+    if policy.spares and on_loss != "recover" and not (policy.migrate or defaults.migrate):
+        yield ("spares",), "does nothing without `on_node_loss: recover` or `migrate`"
+
+
 def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
     """Yield the path and error of each policy file field that is valid alone but conflicts with another."""
     names: set[str] = set()
@@ -98,22 +125,11 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         if policy.name in names:
             yield ("policies", index, "name"), f"there is another policy {policy.name}"
         names.add(policy.name)
-        schedule = policy.schedule or document.defaults.schedule
-        triggers = document.defaults.triggers if policy.triggers is None else policy.triggers
-        on_loss = policy.on_node_loss or document.defaults.on_node_loss
-        moves = policy.migrate or document.defaults.migrate
-        if schedule is None and not triggers and (on_loss == "recover" or not moves):
-            yield ("policies", index), "has neither a schedule nor triggers, and the defaults have none"
-        if on_loss is None and policy.recover:
-            yield ("policies", index, "recover"), "does nothing without `on_node_loss: recover`"
-        recover = policy.recover or document.defaults.recover
-        if on_loss == "recover" and recover and recover.failed_gpus and not (moves and "gpu" in moves.on):
-            yield ("policies", index, "recover"), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
-        gpu = document.defaults.gpu if policy.gpu is None else policy.gpu
-        if moves and moves.live_gpu and not (gpu and schedule):
-            yield ("policies", index, "migrate"), "live_gpu needs `gpu: true`, and a schedule for snapshots"
-        if policy.spares and on_loss != "recover" and not moves:
-            yield ("policies", index, "spares"), "does nothing without `on_node_loss: recover` or `migrate`"
+        for key, error in (
+            *_needs_more(policy, document.defaults),
+            *_does_nothing(policy, document.defaults),
+        ):
+            yield ("policies", index, *key), error
         if policy.selector.scheduler == "kubernetes" and policy.on_node_loss == "recover":
             yield (
                 ("policies", index),

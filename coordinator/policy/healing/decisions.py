@@ -132,12 +132,15 @@ class Blocker:
     code: str
     message: str
     fix: str = field(default="", compare=False)
-    """What to do about it, unless the message or `_FIXES` says so."""
+    """What to do about it, unless `_FIXES` says so."""
+
+    @property
+    def text(self) -> str:
+        return f"{self.message.rstrip('.')}. Fix: {self.fix}" if self.fix else self.message
 
     def obstacle(self, action: str) -> Obstacle:
-        message, _, fix = self.message.partition(" Fix: ")
-        fix = fix or self.fix or _FIXES.get(self.code, "run `cw-snapshot doctor`, and read the runner's log")
-        return Obstacle(action, self.code, message, fix)
+        fix = self.fix or _FIXES.get(self.code, "run `cw-snapshot doctor`, and read the runner's log")
+        return Obstacle(action, self.code, self.message, fix)
 
 
 def pair_with_standbys(

@@ -133,8 +133,11 @@ class Healer:
 
     async def _update_supervisors(self) -> None:
         assert self._policy is not None
-        (document, executor), supervisors = self._policy, self._shared.supervisors
-        wanted, listed, term = dict[str, JobRules](), {}, self._shared.state_store.documents.term
+        document, executor = self._policy
+        supervisors = self._shared.supervisors
+        term = self._shared.state_store.documents.term
+        wanted: dict[str, JobRules] = {}
+        listed: dict[str, ClusterJob | None] = {}
         if self._left is None:
             saved = await asyncio.to_thread(self._shared.state_store.load_all, self._shared.now())
             self._left = {job for job, state in saved.items() if state != _unsupervised(state)}
@@ -157,19 +160,26 @@ class Healer:
         for job in supervisors.keys() - wanted.keys():
             supervisors[job].open = False
         for job, rules in wanted.items():
-            if job not in supervisors:
-                try:
-                    supervisors[job] = self._new_supervisor(job, rules, executor)
-                except ClusterStoreUnreachableError:
-                    continue
-                self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
-                task.add_done_callback(self._tasks.discard)
-            if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
-                supervisor.rules, supervisor.executor = replace(rules, term=term), executor
-                supervisor.keep_obstacles(actions_of(rules))
-                supervisor.listed = listed[job]
+            self._apply_rules(job, rules, executor, listed[job], term)
         self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
+
+    def _apply_rules(
+        self, job: str, rules: JobRules, executor: CommandTaskExecutor, record: ClusterJob | None, term: str
+    ) -> None:
+        """Give a job's supervisor the present rules, and start one if the job has none."""
+        supervisors = self._shared.supervisors
+        if job not in supervisors:
+            try:
+                supervisors[job] = self._new_supervisor(job, rules, executor)
+            except ClusterStoreUnreachableError:
+                return
+            self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
+            task.add_done_callback(self._tasks.discard)
+        if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
+            supervisor.rules, supervisor.executor = replace(rules, term=term), executor
+            supervisor.keep_obstacles(actions_of(rules))
+            supervisor.listed = record
 
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
         """Save that these jobs are no longer watched for node loss. Otherwise a job that fails while no

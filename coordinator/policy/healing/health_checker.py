@@ -16,7 +16,14 @@ from cw_snapshot.coordinator.cluster import leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of
-from cw_snapshot.coordinator.cluster.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
+from cw_snapshot.coordinator.cluster.loss.assessment import JobVerdict, assess
+from cw_snapshot.coordinator.cluster.loss.node_survey import (
+    lost_nodes,
+    survey_nodes,
+    survey_of_answers,
+    undecided_migration_nodes,
+)
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.config.settings import Settings
@@ -40,7 +47,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
-from cw_snapshot.coordinator.recovery.container_loss import ContainerTree
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
@@ -211,27 +217,22 @@ class HealthChecker:
 
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
         calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
-        ended = []
-        for number, tree in ask_all(calls).items():
+        answers = ask_all(calls)
+        for number, tree in answers.items():
             if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
                 return Liveness()
             self._states[number] = tree
-            if tree.state == wire.JobFacts.ENDED:
-                ended.append(tree.exit_code or tree.signal)
-            elif tree.state != wire.JobFacts.RUNNING:
-                return Liveness()
-        if len(ended) < len(calls) and not any(ended):
+            if tree.state not in (wire.JobFacts.RUNNING, wire.JobFacts.ENDED):
+                return Liveness()  # only a survey of all nodes can tell a loss from a migration
+        found = assess(survey_of_answers(job, answers))
+        if found.verdict is JobVerdict.WHOLE:
             return Liveness(whole=True)
-        if (
-            self._jobs.is_changing(job.id)
-            or undecided_migration_nodes(self._jobs, job.id)
-            or self.find_job(job.id) != job
-        ):
+        is_changing = self._jobs.is_changing(job.id) or undecided_migration_nodes(self._jobs, job.id)
+        if is_changing or self.find_job(job.id) != job:
             return Liveness()
-        stopped = job.stopped or job.stop_asked or 128 + signal.SIGTERM in ended  # also from another machine
-        return Liveness(
-            ended=not (any(ended) and set(job.leaving) & set(job.nodes)), failed=any(ended) and not stopped
-        )
+        # A stop from another machine leaves no trace in our record, only SIGTERM's exit status.
+        stopped = job.stopped or job.stop_asked or 128 + signal.SIGTERM in found.exit_codes.values()
+        return Liveness(ended=found.is_over, failed=bool(found.exit_codes) and not stopped)
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
         leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
@@ -369,7 +370,7 @@ class HealthChecker:
             questions = {node: (client, JobQuestion(job=job.id)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
         told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-        seen = (ContainerTree(node, **one) for node, answer in told.items() for one in answer["trees"])
+        seen = (TreeRecord(node, **one) for node, answer in told.items() for one in answer["trees"])
         return sorted(one.tree for one in seen if one.runs and one.owner == job.owner and not one.trees)
 
     def nodes_that_refuse_replay(self, job: ClusterJob) -> list[str]:

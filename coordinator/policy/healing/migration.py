@@ -62,20 +62,9 @@ class AutoMigration:
                 supervisor.queued_at = None
                 supervisor.reset_log_topics("wait")
 
-    async def _check_nodes(self) -> None:
-        supervisor, rules = self._supervisor, self._supervisor.rules.migrate
-        # One more check after the job's end, to report a fatal Xid that caused it.
-        ran, self._ran = self._ran, supervisor.whole
-        if (
-            rules is None
-            or not (supervisor.whole or ran)
-            or (job := await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)) is None
-        ):
-            recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
-            supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and recent]  # for alerts
-            supervisor.straggler, supervisor.rails, self._streak = None, (), SlowStreak()
-            return
-        self._poll_at = supervisor.ticks + rules.every.total_seconds()
+    async def _find_issues(self, job: ClusterJob, rules: MigrateConfig) -> HealthReport:
+        """Ask the sensors and the schedulers, and put what they say into the supervisor."""
+        supervisor = self._supervisor
         nodes = list(dict.fromkeys(job.nodes))
         found = await supervisor.check_health(job, nodes, rules)
         if "drain" in rules.on and supervisor.shared.pods:
@@ -92,6 +81,23 @@ class AutoMigration:
             supervisor.rails = ()
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
+        return found
+
+    async def _check_nodes(self) -> None:
+        supervisor, rules = self._supervisor, self._supervisor.rules.migrate
+        # One more check after the job's end, to report a fatal Xid that caused it.
+        ran, self._ran = self._ran, supervisor.whole
+        if (
+            rules is None
+            or not (supervisor.whole or ran)
+            or (job := await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)) is None
+        ):
+            recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
+            supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and recent]  # for alerts
+            supervisor.straggler, supervisor.rails, self._streak = None, (), SlowStreak()
+            return
+        self._poll_at = supervisor.ticks + rules.every.total_seconds()
+        found = await self._find_issues(job, rules)
         self._report_unexamined(found)
         if supervisor.issues:
             self._sick_at = supervisor.ticks
@@ -216,10 +222,10 @@ class AutoMigration:
             if in_pods:
                 kind, other = "pod", "use `triggers: [on_drain]` with `after_notice: stop`"
             what = f"{kind}s with GPUs can only migrate live"
-            return Blocker(f"{kind}-gpus", f"{what}. Fix: set `migrate.live_gpu`, or {other}")
+            return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {other}")
         if rules.live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and it has no snapshot yet"
-            return Blocker("no-snapshot", f"{what}. Fix: `cw-snapshot take {job.id} --gpu`")
+            return Blocker("no-snapshot", what, f"`cw-snapshot take {job.id} --gpu`")
         pairs, blocker = dict.fromkeys(sources, _NEW_POD), None
         if not in_pods:
             pairs, blocker = await supervisor.choose_standbys(job, sources)
@@ -240,12 +246,11 @@ class AutoMigration:
         waited = f"it has waited {_LOCK_WAIT_ALERT / 60:g} min for another operation"
         return Blocker("busy", f"{waited}; `cw-snapshot status` shows it, and `cw-snapshot abort` ends it")
 
-    async def _migrate(
-        self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
-    ) -> Blocker | None:
-        supervisor, before = self._supervisor, self._supervisor.state.moves
-        issues = [issue for issue in supervisor.issues if issue.node in spares]
-        evidence = [str(issue) for issue in issues]
+    async def _command(
+        self, job: ClusterJob, spares: Mapping[str, str], issues: Sequence[HealthIssue], rules: MigrateConfig
+    ) -> list[str]:
+        """Return the arguments of the `cw-snapshot` command that migrates the job."""
+        supervisor = self._supervisor
         words = ["migrate", job.id, "--from", ",".join(spares)]
         words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
         words += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
@@ -255,6 +260,15 @@ class AutoMigration:
             words += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
         if rules.drain_source and (ours := [str(s) for s in issues if s.sign != "drain"]):
             words += ["--drain", ours[0]]
+        return words
+
+    async def _migrate(
+        self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
+    ) -> Blocker | None:
+        supervisor, before = self._supervisor, self._supervisor.state.moves
+        issues = [issue for issue in supervisor.issues if issue.node in spares]
+        evidence = [str(issue) for issue in issues]
+        words = await self._command(job, spares, issues, rules)
         trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
         attempt = MigrationAttempt(job.incarnation, trees, issues)
         if unsaved := supervisor.save_state(
@@ -271,19 +285,17 @@ class AutoMigration:
         if ended.error in ("no-spare", "no-standby"):  # it has gone meanwhile; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
-            return Blocker(ended.error, ended.message_with_fix)
+            return Blocker(ended.error, ended.message, ended.fix)
         supervisor.reset_log_topics("move", _REASON)
         result = "failed" if ended.code else "restarted" if ended.document.get("restarted") else "moved"
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
         if ended.code:
             supervisor.save_state(state)
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
-            return Blocker(ended.error, ended.message_with_fix)
+            return Blocker(ended.error, ended.message, ended.fix)
         supervisor.issues, supervisor.straggler, self._streak = (), None, SlowStreak()
-        pause, left = (
-            ended.document.get("pause_seconds"),
-            decisions.migrations_left(state, rules, supervisor.ticks),
-        )
+        pause = ended.document.get("pause_seconds")
+        left = decisions.migrations_left(state, rules, supervisor.ticks)
         paused = "" if pause is None else f", paused {pause:.2f} s"
         supervisor.log(f"{result} {route}{paused}; migrations left this hour: {left}")
         supervisor.report_success(state, _REASON, evidence, "migrate", ended.document)

@@ -93,30 +93,48 @@ class AutoRecovery:
     def _watches(self, job: ClusterJob) -> bool:
         return self._supervisor.state.watched == job.incarnation or self._supervisor.state.unfinished
 
-    async def poll(self) -> None:
-        """Check the job, and recover it if it has lost nodes. Also note whether it runs on all its nodes,
-        which automatic migration needs to know.
-        """
-        supervisor, rules = self._supervisor, self._supervisor.rules.recover
-        job, quiet = supervisor.listed, supervisor.whole or supervisor.ticks < self._poll_at
+    async def _current_job(self) -> ClusterJob | None:
+        """Return the job's record. If that has changed, forget what was known about the job."""
+        supervisor = self._supervisor
+        job = supervisor.listed
+        # While all is quiet, the healer's listing of all jobs is new enough, and saves a read of the store.
+        quiet = supervisor.whole or supervisor.ticks < self._poll_at
         if job is None:
             job = supervisor.checker.find_job(supervisor.job)
         elif job != self._job or not quiet:
             job = supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
         if job != self._job:
-            self._job, self._alive_at, self._poll_at, self._arm_at = job, supervisor.ticks, 0.0, 0.0
+            self._job = job
+            self._alive_at = self._clear_at = supervisor.ticks
+            self._poll_at = self._arm_at = 0.0
             self._unread_since = self._unproven = self._cannot_stay = None
-            self._clear_at = supervisor.ticks
             supervisor.nodes = job.nodes if job else ()
+        return job
+
+    async def _liveness(self, job: ClusterJob, rules: RecoverConfig | None) -> Liveness:
+        supervisor = self._supervisor
+        # Old jobs on dead nodes must not take the threads that the watched ones need.
+        is_urgent = supervisor.whole or self._watches(job)
+        async with nullcontext() if is_urgent else supervisor.shared.background_queries:
+            liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
+        supervisor.whole = liveness.whole
+        self._faults = []
+        gpu_may_be_cause = liveness.failed or (liveness.lost and job.leaving)
+        if gpu_may_be_cause and self._watches(job) and rules and rules.failed_gpus:
+            return await self._with_failed_gpus(job, liveness)
+        return liveness
+
+    async def poll(self) -> None:
+        """Check the job, and recover it if it has lost nodes. Also note whether it runs on all its nodes,
+        which automatic migration needs to know.
+        """
+        supervisor = self._supervisor
+        rules = supervisor.rules.recover
+        job = await self._current_job()
         if job is None or supervisor.ticks < self._poll_at:
             return
-        async with (
-            nullcontext() if supervisor.whole or self._watches(job) else supervisor.shared.background_queries
-        ):
-            liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
-        supervisor.whole, self._faults, watched = liveness.whole, [], self._watches(job)
-        if watched and rules and rules.failed_gpus and (liveness.failed or (liveness.lost and job.leaving)):
-            liveness = await self._with_failed_gpus(job, liveness)
+        liveness = await self._liveness(job, rules)
+        watched = self._watches(job)
         now = supervisor.ticks
         supervisor.lost = liveness.lost if watched else ()
         if supervisor.state.moving and not supervisor.acting:
@@ -325,13 +343,13 @@ class AutoRecovery:
         if blocker is None:
             return
         if state.outage:
-            outage = state.outage.blocked(job.id, blocker.code, blocker.message, self._broken)
+            outage = state.outage.blocked(job.id, blocker.code, blocker.text, self._broken)
             supervisor.save_state(replace(state, outage=outage))
         self._poll_at = max(self._poll_at, supervisor.ticks + _RETRY_INTERVAL)
         if supervisor.lost:
             supervisor.alert(_REASON, "not recovered", blocker, evidence)
         else:  # an old job is no reason to wake anybody
-            supervisor.log_once(_REASON, f"not recovered ({blocker.code}): {blocker.message}")
+            supervisor.log_once(_REASON, f"not recovered ({blocker.code}): {blocker.text}")
 
     async def _still_unproven(self, job: ClusterJob) -> Blocker | None:
         """Return why the last `recover` was refused, if it lacked a proof of death and there still is none.
@@ -348,6 +366,25 @@ class AutoRecovery:
         self._unproven = None
         return None
 
+    def _command(self, job: ClusterJob, spares: Sequence[str], rules: RecoverConfig) -> list[str]:
+        """Return the arguments of the `cw-snapshot` command that recovers the job."""
+        supervisor = self._supervisor
+        words = [
+            "recover",
+            job.id,
+            "--json",
+            "--wait",
+            f"{job.lease + _PROOF_TIMEOUT:f}",
+            *self._broken_option(),
+        ]
+        if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
+            words += ["--drain", str(self._faults[0])]
+        words += ["--to", ",".join(spares), "--if-idle"] if spares else []
+        if job.in_containers and supervisor.rules.spares:
+            words += ["--spares", ",".join(supervisor.rules.spares)]
+        words += ["--files", rules.files] if rules.files else []
+        return words
+
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
     ) -> Blocker | None:
@@ -362,21 +399,9 @@ class AutoRecovery:
                 silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)
                 if len(spares) < len({*silent, *self._broken}):
                     return too_few
-            words = [
-                "recover",
-                job.id,
-                "--json",
-                "--wait",
-                f"{job.lease + _PROOF_TIMEOUT:f}",
-                *self._broken_option(),
-            ]
-            if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
-                words += ["--drain", str(self._faults[0])]
-            words += ["--to", ",".join(spares), "--if-idle"] if spares else []
-            if job.in_containers and supervisor.rules.spares:
-                words += ["--spares", ",".join(supervisor.rules.spares)]
-            words += ["--files", rules.files] if rules.files else []
-            before, waited = supervisor.state, supervisor.ticks - self._alive_at
+            words = self._command(job, spares, rules)
+            before = supervisor.state
+            waited = supervisor.ticks - self._alive_at
             outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
             begun = replace(decisions.begin_recovery(before, supervisor.ticks), outage=outage)
             if (unsaved := supervisor.save_state(begun)) and supervisor.shared.state_store.documents.term:
@@ -384,7 +409,8 @@ class AutoRecovery:
                 return unsaved
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")
             ended = await supervisor.executor.run_command(words, supervisor.rules)
-        recovered, blocker = ended.document.get("recovered"), Blocker(ended.error, ended.message_with_fix)
+        recovered = ended.document.get("recovered")
+        blocker = Blocker(ended.error, ended.message, ended.fix)
         if ended.error in NO_SPARE:
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
         elif ended.error == "death-unproven":

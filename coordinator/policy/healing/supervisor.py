@@ -241,7 +241,7 @@ class JobSupervisor:
         self.clear_obstacles(*(topic for topic, one in self._obstacles.items() if one.action not in actions))
 
     def announce_error(self, why: str, blocker: Blocker, evidence: Sequence[str]) -> None:
-        more = {"code": blocker.code, "message": blocker.message, "evidence": list(evidence)}
+        more = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, more))
 
     def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
+from cw_snapshot.errors import Blame, CwError, ExitCode, InternalError, Retry, SystemFailedError
+from cw_snapshot.errors.base import BLAME_BY_EXIT_CODE
+from cw_snapshot.legacy.error_codes import BLAME_BY_CODE, RETRY_BY_CODE
 
 
 class RemoteError(CwError):
@@ -22,6 +24,23 @@ class RemoteError(CwError):
         self.fix = document["fix"]
         self.exit_code = ExitCode(document["exit_code"])
         self.code = str(document["code"])
+        self.retry = _retry_of(document)
+        self.blames = _blame_of(document)
+
+
+def _retry_of(document: dict[str, Any]) -> Retry:
+    stated = document.get("retry") or RETRY_BY_CODE.get(document["code"])
+    # A newer agent may know more values.
+    return Retry(stated) if stated in list(Retry) else Retry.AFTER_FIX
+
+
+def _blame_of(document: dict[str, Any]) -> Blame:
+    if stated := document.get("blames") or BLAME_BY_CODE.get(document["code"]):
+        return Blame(stated) if stated in list(Blame) else Blame.UNKNOWN
+    # The table has all codes of older agents whose data is not the snapshot's.
+    if document["exit_code"] == ExitCode.INTEGRITY:
+        return Blame.SNAPSHOT
+    return BLAME_BY_EXIT_CODE.get(document["exit_code"], Blame.UNKNOWN)
 
 
 class NewerProtocolError(CwError):
@@ -48,6 +67,8 @@ def error_document(error: BaseException) -> dict[str, Any]:
         "message": error.message,
         "evidence": error.evidence,
         "fix": error.fix,
+        "retry": str(error.retry),
+        "blames": str(error.blames),
     }
 
 

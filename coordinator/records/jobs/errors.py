@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 
 class JobRunsError(CwError):
@@ -13,6 +13,8 @@ class JobRunsError(CwError):
 
     code = "job-runs"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class JobOutOfSightError(CwError):
@@ -23,6 +25,8 @@ class JobOutOfSightError(CwError):
 
     code = "job-out-of-sight"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class PartOfJobError(CwError):
@@ -34,6 +38,8 @@ class PartOfJobError(CwError):
 
     code = "part-of-job"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 class JobNotRunningError(CwError):
@@ -59,3 +65,5 @@ class NodesMayRunJobError(CwError):
 
     code = "nodes-may-run-job"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.JOB

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _LONGEST = 600
@@ -26,6 +26,7 @@ class StartRefusedError(CwError):
 
     code = "start-refused"
     exit_code = ExitCode.REFUSED
+    blames = Blame.NODE
 
 
 def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:

@@ -127,12 +127,7 @@ def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, c
     factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_MEDIAN_TAKES])
     assumed = float(ASSUMED_RATE_OF_CORE * cores)
     found = MeasuredRates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
-    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace and not t.arena_gpus][:_MEDIAN_TAKES]:
-        found = replace(found, gpu_seconds_per_byte=median(gpu_paces))
-    if paces := [t.gpu_pace * t.arena_gpus for t in takes if t.gpu_pace and t.arena_gpus][:_MEDIAN_TAKES]:
-        found = replace(found, arena_seconds_per_byte=median(paces))
-    if nccl := [t.nccl_seconds for t in takes if t.job == job and t.nccl_seconds][:_MEDIAN_TAKES]:
-        found = replace(found, nccl_seconds=median(nccl))
+    found = _with_gpu_rates(found, takes, job)
     for chosen, source in (
         (of_job, "earlier takes of this job"),
         (into, "earlier takes into this repository"),
@@ -157,3 +152,15 @@ def _pause_factor(ratios: Sequence[float]) -> float:
     if len(ratios) < _LEAST_FOR_FACTOR:
         return 1.0
     return min(_LARGEST_FACTOR, max(1 / _LARGEST_FACTOR, median(ratios)))
+
+
+def _with_gpu_rates(rates: MeasuredRates, takes: Sequence[PastTake], job: str) -> MeasuredRates:
+    """The speed of copying is the node's, so all jobs' takes count. NCCL's start-up is the job's own."""
+    copies = [(take.gpu_pace, take.arena_gpus) for take in takes if take.gpu_pace]
+    if paces := [pace for pace, arenas in copies if not arenas][:_MEDIAN_TAKES]:
+        rates = replace(rates, gpu_seconds_per_byte=median(paces))
+    if paces := [pace * arenas for pace, arenas in copies if arenas][:_MEDIAN_TAKES]:
+        rates = replace(rates, arena_seconds_per_byte=median(paces))
+    if nccl := [take.nccl_seconds for take in takes if take.job == job and take.nccl_seconds][:_MEDIAN_TAKES]:
+        rates = replace(rates, nccl_seconds=median(nccl))
+    return rates

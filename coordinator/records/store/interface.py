@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError
-from cw_snapshot.errors import CwError, ExitCode, InternalError, LimitError
+from cw_snapshot.errors import Blame, CwError, ExitCode, InternalError, LimitError, Retry
 
 Document = dict[str, Any]
 """A JSON object."""
@@ -38,6 +38,8 @@ class StoreConflictError(CwError):
 
     code = "cluster-store-conflict"
     exit_code = ExitCode.REFUSED
+    retry = Retry.LATER
+    blames = Blame.STORE
 
 
 class ClusterStoreUnreachableError(CwError):
@@ -48,6 +50,7 @@ class ClusterStoreUnreachableError(CwError):
 
     code = "cluster-store-unreachable"
     exit_code = ExitCode.UNREACHABLE
+    retry = Retry.LATER
 
 
 class ClusterStoreDeniedError(ClusterStoreUnreachableError):
@@ -79,6 +82,8 @@ class HoldLostError(CwError):
 
     code = "hold-lost"
     exit_code = ExitCode.ABORTED
+    retry = Retry.LATER
+    blames = Blame.JOB
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,46 +15,20 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from cw_snapshot.coordinator.host.signals import causing_signal
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.coordinator.recovery.fallback import RESUME, restore_newest
+from cw_snapshot.errors import Blame, CwError, ExitCode
 from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
-from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.known_chunks import previous_commit
 
-_TRIES = 2
-"""How often a snapshot is tried when criu fails, since memory may have been short only for a moment."""
-_RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
-RETRY_LATER = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
-RETRY_LATER |= {"hold-lost", "old-epoch", "cluster-store-unreachable"}
-"""The error codes of a restore that mean that the job may still be running, that an agent has reached a
-limit, or that the cluster's store is away. Any other snapshot would fail the same way.
-"""
-_NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
-_KEYS_AND_STATE = {
-    "config-damaged",
-    "key-damaged",
-    "key-needed",
-    "wrong-key",
-    "not-encrypted",
-    "state-damaged",
-}
-_NOT_THE_SNAPSHOTS_FAULT = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small", "start-refused"}
-_NOT_THE_SNAPSHOTS_FAULT |= {"no-majority", "lease-held", "not-guarded"}
-"""Error codes for which the snapshot is not at fault: a newer cw-snapshot, a healthy disk, the right key,
-more memory or a repaired node can restore it. Falling back to an older snapshot would throw away work.
-"""
-_MISSING = "object-missing"
-_REPAIRABLE = "chunk-missing"
-"""The error code for missing chunks, which does not prove that a snapshot is damaged: the chunks may still be
-in their packs, and missing only from the repository's index.
-"""
+_MISSING = ObjectMissingError.code
 _RESTORE_FAILED = (ExitCode.ABORTED, ExitCode.INTERNAL)
 """The exit codes of a restore that began and failed, whatever the cause."""
 
@@ -129,60 +103,69 @@ def resume(
     :raises OtherOwnersSnapshotsError: only other owners have snapshots under this job id.
     :raises StoreError: the store does not answer.
     """
-    found, refused, dead = ResumeResult(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
-    for ref in newest_good(repository, job, owner):
-        try:
-            _restore_with_retries(restore, ref, log)
-        except CwError as error:
-            if concerns_all_snapshots(error) or (error.code == _MISSING and _is_complete(repository, ref)):
-                raise
-            if strict:
-                raise StrictlyNotResumedError(
-                    job=job, snapshot=ref.snapshot, evidence=[error.message, *error.evidence]
-                ) from error
-            damaged = error.exit_code is ExitCode.INTEGRITY and error.code != _REPAIRABLE
-            marked = False
-            if damaged:
-                with suppress(CwError):  # a full store, for example: an older one may be good all the same
-                    mark_bad(repository, ref)
-                    marked = True
-                    quarantine_packs(repository, [error])
-            else:
-                refused += [f"{ref.snapshot}: {error.message}", *error.evidence]
-            failed = {
-                "snapshot": ref.snapshot,
-                "code": error.code,
-                "message": error.message,
-                "marked": marked,
-            }
-            found.failed.append(failed)
-            if error.exit_code in _RESTORE_FAILED or error.code == _REPAIRABLE:
-                dead[ref] = failed
-            log(f"{ref.snapshot} can't be restored{', and is marked' if marked else ''}: {error}")
-            continue
-        for bad, failed in dead.items():
-            with suppress(CwError):  # the job runs, whatever becomes of the mark
-                mark_bad(repository, bad)
-                failed["marked"] = True
-                log(f"{bad.snapshot} is marked: {ref.snapshot} was restored where it failed")
-        found.snapshot = ref.snapshot
-        found.why = (
-            f"{ref.snapshot} is the newest that can be restored" if found.failed else "it is the newest"
-        )
-        return found
-    if refused:
-        raise NotResumedError(job=job, evidence=refused)
-    found.why = "no good snapshot is left" if found.failed else "there is no good snapshot"
-    return found
+    failures = _Failures(repository, job, log, strict)
 
+    def log_second_try(ref: SnapshotRef, error: CwError) -> None:
+        log(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
 
-def concerns_all_snapshots(error: CwError) -> bool:
-    """Return whether a restore's error is not the snapshot's fault, so that no older one may be tried."""
-    return bool(
-        causing_signal(error)
-        or error.code in RETRY_LATER | _NOT_THE_SNAPSHOTS_FAULT
-        or error.exit_code in (ExitCode.UNREACHABLE, ExitCode.NOT_PERMITTED, ExitCode.USAGE)
+    restored = restore_newest(
+        newest_good(repository, job, owner),
+        restore,
+        RESUME,
+        on_passing_over=failures.add,
+        on_second_try=log_second_try,
     )
+    if restored:
+        snapshot = restored[0].snapshot
+        failures.mark_suspects(snapshot)
+        why = f"{snapshot} is the newest that can be restored" if failures.entries else "it is the newest"
+        return ResumeResult(job, snapshot, why, failures.entries)
+    if failures.of_undamaged:
+        raise NotResumedError(job=job, evidence=failures.of_undamaged)
+    why = "no good snapshot is left" if failures.entries else "there is no good snapshot"
+    return ResumeResult(job, None, why, failures.entries)
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The snapshots that :func:`resume` has passed over. It marks those as bad that are proven so."""
+
+    repository: Repository
+    job: str
+    log: Callable[[str], None]
+    strict: bool
+    entries: list[dict[str, Any]] = field(default_factory=list)
+    """As `ResumeResult.failed`."""
+    of_undamaged: list[str] = field(default_factory=list)
+    """The errors of the snapshots that may be good. Any of them forbids a start from scratch."""
+    _suspects: dict[SnapshotRef, dict[str, Any]] = field(default_factory=dict)
+
+    def add(self, ref: SnapshotRef, error: CwError) -> None:
+        if error.code == _MISSING and _is_complete(self.repository, ref):
+            raise error
+        if self.strict:
+            evidence = [error.message, *error.evidence]
+            raise StrictlyNotResumedError(job=self.job, snapshot=ref.snapshot, evidence=evidence) from error
+        entry = {"snapshot": ref.snapshot, "code": error.code, "message": error.message, "marked": False}
+        self.entries.append(entry)
+        if error.blames == Blame.SNAPSHOT:
+            with suppress(CwError):  # a full store, for example: an older one may be good all the same
+                mark_bad(self.repository, ref)
+                entry["marked"] = True
+                quarantine_packs(self.repository, [error])
+        else:
+            self.of_undamaged += [f"{ref.snapshot}: {error.message}", *error.evidence]
+        if error.blames == Blame.PERHAPS_SNAPSHOT or error.exit_code in _RESTORE_FAILED:
+            self._suspects[ref] = entry
+        self.log(f"{ref.snapshot} can't be restored{', and is marked' if entry['marked'] else ''}: {error}")
+
+    def mark_suspects(self, restored: str) -> None:
+        """Mark the snapshots whose restore has failed, now that an older one has shown the node to work."""
+        for ref, entry in self._suspects.items():
+            with suppress(CwError):  # the job runs, whatever becomes of the mark
+                mark_bad(self.repository, ref)
+                entry["marked"] = True
+                self.log(f"{ref.snapshot} is marked: {restored} was restored where it failed")
 
 
 def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:
@@ -214,16 +197,3 @@ def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
     except IntegrityError:
         return False
     return True
-
-
-def _restore_with_retries(
-    restore: Callable[[SnapshotRef], None], ref: SnapshotRef, log: Callable[[str], None]
-) -> None:
-    for _ in range(_TRIES - 1):
-        try:
-            return restore(ref)
-        except CwError as error:
-            if causing_signal(error) or error.exit_code is not ExitCode.ABORTED:
-                raise
-            log(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
-    return restore(ref)

@@ -64,19 +64,23 @@ class WritableAreas:
         for point, mount in sorted(visible.items()):
             if mount.read_only or point.startswith(KERNEL_FS_PREFIXES) or is_hook_folder(point):
                 continue
-            outside = [other.point for other in host if other.device == mount.device]
-            if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
-                (self.carried if point in _STORED_EMPTY_DIRS else self.left_out).append(point)
-            elif point == "/dev":
-                self.own_dev = _is_private(mount, outside)
-            elif _is_private(mount, outside) or (point == "/" and overlay):
-                self.carried.append(point)
-            elif point == "/":
-                self.left_out.append(point)
+            self._add_writable(point, mount, host, overlay=overlay)
         if self.own_dev and _SHM not in visible:  # bubblewrap makes it a plain folder
             self.carried.append(_SHM)
             self.points.add(_SHM)
             self.in_memory.add(_SHM)
+
+    def _add_writable(self, point: str, mount: Mount, host: Sequence[Mount], *, overlay: bool) -> None:
+        """Sort in a writable mount. One that the host has too is a volume, and outlasts the container."""
+        outside = [other.point for other in host if other.device == mount.device]
+        if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
+            (self.carried if point in _STORED_EMPTY_DIRS else self.left_out).append(point)
+        elif point == "/dev":
+            self.own_dev = _is_private(mount, outside)
+        elif _is_private(mount, outside) or (point == "/" and overlay):
+            self.carried.append(point)
+        elif point == "/":
+            self.left_out.append(point)
 
     def is_stored(self, path: str) -> bool:
         """Return whether a path lies on one of the container's mounts whose files the snapshot stores."""

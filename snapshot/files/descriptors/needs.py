@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import stat
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -82,35 +82,11 @@ def from_images(folder: Path) -> NodeNeeds:
     )
     for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
         regs.pop(file, None)  # criu creates those itself
-    special = {
-        absolute(r.name): r.mode for r in regs.values() if stat.S_ISCHR(r.mode) or stat.S_ISLNK(r.mode)
-    }
-    needs.special_files.extend(
-        {"path": path, "mode": mode}
-        for path, mode in special.items()
-        if not path.startswith(KERNEL_FS_PREFIXES)
-    )
+    needs.special_files.extend(_special_files(regs.values()))
     if fifos := {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}:
         filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
         needs.filled_fifos.extend(absolute(regs[file].name) for file in filled if file in regs)
-    interfaces = set()
-    for entry in entries:
-        if entry.HasField("isk"):
-            isk = entry.isk
-            interfaces |= {isk.ifname, isk.opts.so_bound_dev}
-            kind = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}.get(isk.proto)
-            if (
-                kind
-                and isk.family == socket.AF_INET6
-                and isk.src_port
-                and not (isk.v6only or any(isk.src_addr))
-            ):
-                needs.dual_stack.append(f"{kind}:{isk.src_port}")
-        elif entry.HasField("psk") and entry.psk.ifindex:
-            interfaces.add(f"#{entry.psk.ifindex}")
-        elif entry.HasField("usk") and _binds_abstract(entry.usk):
-            needs.abstract_names.append(f"{entry.usk.type}:{entry.usk.name.hex()}")
-    needs.interfaces.extend(sorted(interfaces - {""}))
+    _add_sockets(needs, entries)
     needs.huge_pages.extend({"exponent": e, "bytes": size} for e, size in _huge_bytes(folder).items())
     return needs
 
@@ -137,3 +113,32 @@ def _huge_bytes(folder: Path) -> Counter[int]:
                     shared[vma.file_id] += size
                 total[vma.flags >> _HUGE_SHIFT] += size
     return total
+
+
+def _add_sockets(needs: NodeNeeds, entries: Sequence[Any]) -> None:
+    interfaces = set()
+    for entry in entries:
+        if entry.HasField("isk"):
+            isk = entry.isk
+            interfaces |= {isk.ifname, isk.opts.so_bound_dev}
+            kind = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}.get(isk.proto)
+            on_all_addresses = isk.family == socket.AF_INET6 and not (isk.v6only or any(isk.src_addr))
+            if kind and isk.src_port and on_all_addresses:
+                needs.dual_stack.append(f"{kind}:{isk.src_port}")
+        elif entry.HasField("psk") and entry.psk.ifindex:
+            interfaces.add(f"#{entry.psk.ifindex}")
+        elif entry.HasField("usk") and _binds_abstract(entry.usk):
+            needs.abstract_names.append(f"{entry.usk.type}:{entry.usk.name.hex()}")
+    needs.interfaces.extend(sorted(interfaces - {""}))
+
+
+def _special_files(files: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return the devices and symbolic links among criu's entries of files."""
+    modes = {
+        absolute(file.name): file.mode for file in files if stat.S_ISCHR(file.mode) or stat.S_ISLNK(file.mode)
+    }
+    return [
+        {"path": path, "mode": mode}
+        for path, mode in modes.items()
+        if not path.startswith(KERNEL_FS_PREFIXES)
+    ]

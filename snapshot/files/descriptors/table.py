@@ -289,7 +289,7 @@ def classify(seen: DescriptorInfo) -> DescriptorType:
     """Return the type of a descriptor or mapping, which says what a restore needs for it or why it is
     refused.
     """
-    name, kind = seen.name, stat.S_IFMT(seen.mode)
+    name = seen.name
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]
     if row := _BY_NAME.get(name) or next((r for p, r in _BY_PREFIX.items() if name.startswith(p)), None):
@@ -302,8 +302,11 @@ def classify(seen: DescriptorInfo) -> DescriptorType:
         return OTHER_NAMESPACE if seen.outside else NAMESPACE
     if name.startswith("socket:["):
         return _BY_PROTOCOL.get(seen.protocol.removesuffix("v6"), UNKNOWN)
-    if not name.startswith("/"):
-        return UNKNOWN
+    return _classify_path(seen, name) if name.startswith("/") else UNKNOWN
+
+
+def _classify_path(seen: DescriptorInfo, name: str) -> DescriptorType:
+    kind = stat.S_IFMT(seen.mode)
     if kind == stat.S_IFCHR:
         return TERMINAL if os.major(seen.device) == _PTS_MAJOR else _BY_DEVICE.get(seen.device, OTHER_DEVICE)
     if kind == stat.S_IFBLK:

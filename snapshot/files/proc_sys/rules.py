@@ -107,12 +107,21 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
                 return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
             if not trust:
                 return KernelFileDecision(held, KernelFileAction.REFUSE, text=f"it is {path} here, and {why}")
-    plain = (
-        held.folder or UNPRIVILEGED_TASK_FILE.fullmatch(name)
-        if task
-        else held.folder or _UNPRIVILEGED_FILE.fullmatch(path)
-    )
-    denied = held.denied and (held.writes or not UNPRIVILEGED_TASK_FILE.fullmatch(name))
+    return _decide_opener(held, path, name if task else None, as_root=node.privileged or trust)
+
+
+def _decide_opener(
+    held: KernelFile, path: str, task_file: str | None, *, as_root: bool
+) -> KernelFileDecision:
+    """Decide whether criu opens a file that exists here, as root, or the restored process itself.
+
+    :param task_file: the file's name below /proc/PID; None if it is not there.
+    :param as_root: whether the job may have what root opens for it.
+    """
+    unprivileged_task_file = task_file is not None and UNPRIVILEGED_TASK_FILE.fullmatch(task_file)
+    unprivileged = _UNPRIVILEGED_FILE.fullmatch(path) if task_file is None else unprivileged_task_file
+    plain = held.folder or unprivileged
+    denied = held.denied and (held.writes or not unprivileged_task_file)
     if held.kind is KernelFileKind.THREAD:
         if denied:
             return KernelFileDecision(held, KernelFileAction.REFUSE, text=_NOT_DUMPABLE)
@@ -121,7 +130,7 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
                 held, KernelFileAction.REFUSE, text="a thread's file can only come back as a plain descriptor"
             )
         return KernelFileDecision(held, KernelFileAction.REOPEN, path)
-    if node.privileged or trust or held.watch or (plain and not held.writes):
+    if as_root or held.watch or (plain and not held.writes):
         return KernelFileDecision(held, KernelFileAction.OPEN, path)
     if denied:
         return KernelFileDecision(held, KernelFileAction.CONSENT, text=_NOT_DUMPABLE)

@@ -168,6 +168,10 @@ def decide(
         return _decide_redirect(record, now, kind)
     if not now.exists:
         return _decide_missing(record, now, policy, kind)
+    return _decide_present(record, now, policy, kind)
+
+
+def _decide_present(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
     if record.writable and record.append and kind in (FileKind.PLAIN, FileKind.LOG):
         return FileDecision(record, FileAction.APPEND)
     if not (why := _difference(record, now)):
@@ -218,6 +222,11 @@ def _start_empty(record: FileRecord) -> FileDecision:
     return FileDecision(record, FileAction.CREATE_EMPTY if record.append else FileAction.KEEP, "it is gone")
 
 
+def _fits_any_folder(record: FileRecord, kind: FileKind) -> bool:
+    """Return whether a file does no harm in a folder of the same name that was made after the snapshot."""
+    return kind is FileKind.LOG or record.append or is_volatile(record.path)
+
+
 def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
     if kind is FileKind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
         if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
@@ -225,9 +234,7 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
         return _start_empty(record)
     if now.folder_gone:
         return FileDecision(record, FileAction.REFUSE, "it does not exist, and neither does its folder")
-    other_folder = now.folder_newer and not (
-        kind is FileKind.LOG or record.append or is_volatile(record.path)
-    )
+    other_folder = now.folder_newer and not _fits_any_folder(record, kind)
     if kind is FileKind.IN_TEMPORARY_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
         return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:

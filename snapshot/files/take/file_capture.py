@@ -23,7 +23,7 @@ from typing import Any
 
 from blake3 import blake3
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
 from cw_snapshot.snapshot.files.kinds import FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.records import (
@@ -68,6 +68,8 @@ class SharedFileMissedError(CwError):
 
     code = "shared-file-missed"
     exit_code = ExitCode.LOST
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 class PauseSpentError(CwError):
@@ -220,6 +222,26 @@ def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
     return [with_stat(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
 
 
+def _hash_outputs(
+    groups: dict[str, list[FileRecord]], root: Root, outputs: Collection[str], began: float
+) -> None:
+    """Record a digest of what the job has written so far to the files that the snapshot does not store."""
+    growing = []
+    for record in primary_records(_flatten(groups)):
+        if not record.writable or record.mapped or record.carried:
+            continue
+        kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
+        if kind is FileKind.LOG or not record.in_place:
+            sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
+            if content := _digest_of_prefix(record, root, sampled=sampled, unchanged=False):
+                _update(groups, record, digest=content, sampled=sampled)
+        elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
+            growing.append(record)
+    # The job's next write makes the digest worthless, so the small ones go first.
+    for record in copy_selection.within_budget(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
+        _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
+
+
 def capture_after_pause(
     captured: CapturedFiles,
     root: Root,
@@ -247,20 +269,7 @@ def capture_after_pause(
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
                 _update(groups, record, settled=True)
     _copy_vanishing(groups, root, carried, captured.held, inputs)
-    growing = []
-    for record in (
-        r for r in primary_records(_flatten(groups)) if r.writable and not (r.mapped or r.carried)
-    ):
-        kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
-        if kind is FileKind.LOG or not record.in_place:
-            sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
-            if content := _digest_of_prefix(record, root, sampled=sampled, unchanged=False):
-                _update(groups, record, digest=content, sampled=sampled)
-        elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
-            growing.append(record)
-    # The job's next write makes the digest worthless, so the small ones go first.
-    for record in copy_selection.within_budget(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
-        _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
+    _hash_outputs(groups, root, outputs, began)
     return CapturedFiles(_flatten(groups), carried)
 
 

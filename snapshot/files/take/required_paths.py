@@ -143,6 +143,22 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     return socket
 
 
+def _with_parents(places: Iterable[RequiredPath], files: Sequence[FileRecord]) -> dict[str, RequiredPath]:
+    """Return `places` by path, with the folders above them and above `files` that may vanish."""
+    found = {place.path: place for place in places}
+    below: list[RequiredPath | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    for entry in below:
+        needs_parent = isinstance(entry, RequiredPath) and entry.need is not PathKind.FOLDER
+        guessed = isinstance(entry, RequiredPath) and entry.guessed
+        for number, parent in enumerate(map(str, PurePosixPath(entry.path).parents)):
+            needed = is_volatile(parent) or (number == 0 and needs_parent)
+            if needed and (parent not in found or (found[parent].guessed and not guessed)):
+                found[parent] = RequiredPath(
+                    parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, True, guessed=guessed
+                )
+    return found
+
+
 def inspect_paths(
     places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
 ) -> list[RequiredPath]:
@@ -155,17 +171,7 @@ def inspect_paths(
     :param files: the job's files; some are stored in the snapshot.
     """
     kept = {record.path for record in files if record.carried}
-    found = {place.path: place for place in places}
-    below: list[RequiredPath | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
-    for one in below:
-        needs_parent = isinstance(one, RequiredPath) and one.need is not PathKind.FOLDER
-        guessed = isinstance(one, RequiredPath) and one.guessed
-        for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
-            needed = is_volatile(parent) or (number == 0 and needs_parent)
-            if needed and (parent not in found or (found[parent].guessed and not guessed)):
-                found[parent] = RequiredPath(
-                    parent, PathKind.ABOVE, _PRIVATE, one.uid, one.gid, True, guessed=guessed
-                )
+    found = _with_parents(places, files)
     kept.update(found)
     ours = {
         str(p) for r in files if r.append and _OWN_LOG.search(r.path) for p in PurePosixPath(r.path).parents

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from itertools import pairwise
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import DumpedTask, ImageDamagedError
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -40,6 +40,7 @@ class PidTakenError(CwError):
 
     code = "pid-taken"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
 
 
 class StrayTasksError(CwError):

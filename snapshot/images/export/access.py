@@ -33,19 +33,30 @@ def lines(
     # An older snapshot names no log; it is the root's output.
     given = {*metadata.get(access_modes.GIVEN, metadata["stdio"].values())}
     ours = {r.path for r in files if r.is_own_binary or OLD_COPY.match(r.path)}
+    opens = _access_needed(metadata, files)
+    ours |= {p.path for p in places if opens.get(p.path) == os.X_OK and not (p.uid or p.mode & 0o011)}
+    for bit, test in _TESTS.items():
+        paths = [path for path, bits in opens.items() if bits & bit and path not in given | ours]
+        for at in range(0, len(paths), _PATHS_A_LINE):
+            yield shlex.join(["may", str(owner), test, *paths[at : at + _PATHS_A_LINE]])
+    above = {str(folder) for path in given | ours for folder in Path(path).parents}
+    for path in sorted(_to_create(files, places) - given - ours - above):
+        yield shlex.join(["may_make", str(owner), path])
+
+
+def _access_needed(metadata: Mapping[str, Any], files: Sequence[FileRecord]) -> dict[str, int]:
+    """Return the bits of access(2) that the job needs, by path."""
     opens = dict(metadata.get(access_modes.KEY, {}))
     for record in files:
         only_runs = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH
         opens[record.path] = opens.get(record.path, 0) | (
             os.X_OK if only_runs else access_modes.of_record(record)
         )
-    ours |= {p.path for p in places if opens.get(p.path) == os.X_OK and not (p.uid or p.mode & 0o011)}
-    for bit, test in _TESTS.items():
-        paths = [path for path, bits in opens.items() if bits & bit and path not in given | ours]
-        for at in range(0, len(paths), _PATHS_A_LINE):
-            yield shlex.join(["may", str(owner), test, *paths[at : at + _PATHS_A_LINE]])
+    return opens
+
+
+def _to_create(files: Sequence[FileRecord], places: Sequence[RequiredPath]) -> set[str]:
+    """Return the paths that the script creates if they are missing."""
     made = [p.path for p in places if p.volatile and p.made]
     made += [r.path for r in files if r.carried or (r.writable and r.append)]
-    above = {str(folder) for path in given | ours for folder in Path(path).parents}
-    for path in sorted(set(made) - given - ours - above):
-        yield shlex.join(["may_make", str(owner), path])
+    return set(made)

@@ -274,6 +274,15 @@ def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
             yield shlex.join(["unlocked", lock.kind, access, str(lock.start), str(last), lock.path])
 
 
+def _kernel_file_lines(tree: ExportedTree) -> list[str]:
+    return [
+        f"[ -e {shlex.quote(file.path)} ] || "
+        + shlex.join(["fail", f"the job holds {file.path}, which is not here"])
+        for file in open_files.from_metadata(tree.metadata)
+        if file.kind is open_files.KernelFileKind.NODE
+    ]
+
+
 def _file_lines(tree: ExportedTree) -> list[str]:
     """Return the lines of `restore.sh` that check the job's files and folders, followed by the lines that
     recreate missing ones. Every argument is quoted for the shell.
@@ -284,12 +293,7 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     checks += _owner_lines(files, places)
     checks += access.lines(tree.metadata, tree.files, places, tree.owner)
     checks += [shlex.join(["may_make", str(tree.owner), f"{folder}/.cw-new"]) for folder in tree.remade]
-    checks += [
-        f"[ -e {shlex.quote(file.path)} ] || "
-        + shlex.join(["fail", f"the job holds {file.path}, which is not here"])
-        for file in open_files.from_metadata(tree.metadata)
-        if file.kind is open_files.KernelFileKind.NODE
-    ]
+    checks += _kernel_file_lines(tree)
     checks += _lock_lines(tree.metadata)
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
@@ -317,14 +321,8 @@ def carried_name(record: FileRecord) -> str:
     return record.carried.replace("/", "-")
 
 
-def instructions(tree: ExportedTree) -> bytes:
-    """Return the text of `RESTORE.md`."""
-    files = primary_records(tree.files)
-    written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
-    places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]
-    more = [f"- the folder `{p.path}`;" for p in places if p.need in (PathKind.FOLDER, PathKind.ABOVE)]
-    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is PathKind.FIFO]
-    more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
+def _network_instructions(tree: ExportedTree) -> list[str]:
+    more = []
     connections = [s for s in tree.metadata["sockets"] if s["kind"] == "tcp"]
     if used := sorted({s["local"].rpartition(":")[0] for s in connections}):
         more.append(f"- the addresses that it used: {', '.join(used)}.")
@@ -335,6 +333,18 @@ def instructions(tree: ExportedTree) -> bytes:
             "\non each, and when every folder has a file `rebuilt`, `touch /tmp/go` on all of them.\n"
             "Connections to anything else are reset."
         )
+    return more
+
+
+def instructions(tree: ExportedTree) -> bytes:
+    """Return the text of `RESTORE.md`."""
+    files = primary_records(tree.files)
+    written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
+    places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]
+    more = [f"- the folder `{p.path}`;" for p in places if p.need in (PathKind.FOLDER, PathKind.ABOVE)]
+    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is PathKind.FIFO]
+    more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
+    more += _network_instructions(tree)
     if "tuning" in tree.metadata:
         more.append(
             "\nThe job has set a CPU affinity, NUMA policy, I/O priority, timer slack, coredump filter or\n"

@@ -14,7 +14,7 @@ from datetime import timedelta
 from enum import IntEnum
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 
 _MAGIC = b"CWJRNL01"
 _VERSION = 2
@@ -44,6 +44,8 @@ class TooManyProcessesError(CwError):
 
     code = "too-many-processes"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 class JournalRequest(IntEnum):

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel import procfs
@@ -54,6 +54,8 @@ class MappingChangedError(CwError):
 
     code = "mapping-changed"
     exit_code = ExitCode.LOST
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 def write_table(path: Path, processes: Mapping[int, Flags]) -> int:
@@ -101,6 +103,13 @@ def inspect_mappings(pid: int) -> MappingInfo:
     return MappingInfo(flags, frozenset(stopped_only), frozenset(files))
 
 
+def _faults(vma: Vma, names: Collection[str], saved: Collection[tuple[int, int]]) -> list[str]:
+    """Return what no flag can correct in a mapping whose shadow has the VmFlags `names`."""
+    wiped = "wf" in names and (vma.start, vma.end) not in saved
+    differing = [name for name in _MUST_AGREE if (name in names) != bool(vma.flags & _MAP_FLAG[name])]
+    return (["wiped in the copy"] if wiped else []) + [f"{name} differs" for name in differing]
+
+
 def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
     """Correct the mapping flags in criu's image of a process, which were read before the pause, to the
     VmFlags that its shadow has.
@@ -125,7 +134,8 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
             madv = (
                 vma.madv | 1 << _MADVICE["dc"] if text is None else _patched_flags(vma, set(text.split()))[1]
             )
-            entry.madv, changed = madv, changed or madv != vma.madv
+            entry.madv = madv
+            changed |= madv != vma.madv
         if not vma.is_stored:
             continue
         # criu moves the start of a stack down by its hidden guard page.
@@ -136,13 +146,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
             lost.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the copy lacks it")
             continue
         names = set(text.split())
-        if "wf" in names and (vma.start, vma.end) not in saved:
-            lost.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: wiped in the copy")
-        lost += [
-            f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {name} differs"
-            for name in _MUST_AGREE
-            if (name in names) != bool(vma.flags & _MAP_FLAG[name])
-        ]
+        lost += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]
         flags, madv = _patched_flags(vma, names)
         if (flags, madv) != (vma.flags, vma.madv):
             entry.flags, entry.madv, changed = flags, madv, True

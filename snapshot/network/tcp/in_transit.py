@@ -11,7 +11,7 @@ from pathlib import Path
 from socket import IPPROTO_TCP
 from typing import Any, NamedTuple, TypedDict
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpState
@@ -32,6 +32,8 @@ class ConnectionInTransitError(CwError):
 
     code = "connection-in-transit"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 class InTransitEnd(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding
 
@@ -24,6 +24,8 @@ class DescriptorsCrossError(CwError):
 
     code = "descriptors-cross"
     exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
 
 
 def order_pairs(folder: Path) -> list[Finding]:

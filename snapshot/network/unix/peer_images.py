@@ -52,12 +52,14 @@ def patch_images(folder: Path) -> list[Finding]:
     if not ours:
         return []
     data = notes.read_bytes()
-    answers = (body for kind, body in netlink.messages(data) if kind == netlink.BY_FAMILY)
-    real, names = diag.parse(answers, ours), _peer_names(data)
+    real = diag.parse(_diag_answers(data), ours)
+    names = _peer_names(data)
     listeners = {client: one for one in real.values() for client in one.waiting}
-    next_id, found = max(entry.id for entry in entries) + 1, []
+    next_id = max(entry.id for entry in entries) + 1
+    found = []
     for inode, end in real.items():
-        usk, name = ours[inode].usk, names.get(inode, b"")
+        usk = ours[inode].usk
+        name = names.get(inode, b"")
         if listener := listeners.get(inode):
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
@@ -69,11 +71,7 @@ def patch_images(folder: Path) -> list[Finding]:
             if end.peer not in ours:
                 ours[end.peer] = _external(ours[inode], next_id + len(ours), end.peer, name)
         else:
-            if end.peer and not (name or end.name):
-                what = "one of a socket pair is outside the job: after a restore the job finds it closed"
-                found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{inode}]"))
-            if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
-                _clear_name(usk)
+            found += _leave_unconnected(usk, end, name)
     others = [entry for entry in entries if not entry.HasField("usk")]
     images.store(folder / "files.img", others + _peers_first(ours))
     return found
@@ -120,3 +118,18 @@ def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
             inode = chain[-1].usk.peer
         ordered += reversed(chain)
     return ordered
+
+
+def _leave_unconnected(usk: Any, end: diag.UnixSocket, peer_name: bytes) -> list[Finding]:
+    """Prepare the image of a socket that comes back without a peer, and warn if the job will notice."""
+    found = []
+    if end.peer and not (peer_name or end.name):
+        what = "one of a socket pair is outside the job: after a restore the job finds it closed"
+        found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{end.inode}]"))
+    if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
+        _clear_name(usk)
+    return found
+
+
+def _diag_answers(data: bytes) -> list[bytes]:
+    return [body for kind, body in netlink.messages(data) if kind == netlink.BY_FAMILY]

@@ -77,10 +77,31 @@ def issue_command(
             raise UsageError(what="name the nodes, or give --slurm, --partition, --etcd or --all")
         end = setup.issue(nodes, members, timedelta(days=days))
 
-    steps: list[Step] = []
     new = [node for node, endpoint in nodes.items() if before.get(node) != endpoint]
     renewed = [node for node in nodes if before.get(node) == nodes[node]]
-    count = len(before.keys() | nodes.keys())
+    steps = _copy_steps(folder, new, renewed, len({*before, *nodes}))
+    if members:
+        what = "copy the etcd members' files, and start them as docs/guides/etcd.md says"
+        steps.append((what, [copy_command(folder, "etcd", members)]))
+    if new or members.items() - members_before.items() or not setup.cluster_file.exists():
+        option = f" --etcd {quote(compress({**members_before, **members}))}" if members else ""
+        steps.append(("write the cluster file", [command_line(f"write{option}", folder)]))
+    else:
+        steps.append(("copy coordinator.pem to the other machines that run commands, if there are any", []))
+    whom = [f"{len(nodes)} node(s)", *([f"{len(members)} etcd member(s)"] if members else [])]
+    done = (
+        f"Issued the files of {', '.join(whom)} and the coordinator in {folder}, valid until {end:%Y-%m-%d}."
+    )
+    document = {"folder": str(folder), "nodes": nodes, "etcd": members, "expires": end.isoformat()}
+    report(context, "cluster-issue", document, done, steps)
+
+
+def _copy_steps(folder: Path, new: list[str], renewed: list[str], count: int) -> list[Step]:
+    """Return the steps that bring the nodes their files.
+
+    :param count: how many nodes the folder has. A command for all of them needs no list.
+    """
+    steps: list[Step] = []
     if new:
         some = None if len(new) == count else new
         start = for_each(
@@ -98,17 +119,4 @@ def issue_command(
     if renewed:
         copy = copy_command(folder, "nodes", None if len(renewed) == count else renewed)
         steps.append(("copy the renewed files, which the agents reload by themselves", [copy]))
-    if members:
-        what = "copy the etcd members' files, and start them as docs/guides/etcd.md says"
-        steps.append((what, [copy_command(folder, "etcd", members)]))
-    if new or members.items() - members_before.items() or not setup.cluster_file.exists():
-        option = f" --etcd {quote(compress({**members_before, **members}))}" if members else ""
-        steps.append(("write the cluster file", [command_line(f"write{option}", folder)]))
-    else:
-        steps.append(("copy coordinator.pem to the other machines that run commands, if there are any", []))
-    whom = [f"{len(nodes)} node(s)", *([f"{len(members)} etcd member(s)"] if members else [])]
-    done = (
-        f"Issued the files of {', '.join(whom)} and the coordinator in {folder}, valid until {end:%Y-%m-%d}."
-    )
-    document = {"folder": str(folder), "nodes": nodes, "etcd": members, "expires": end.isoformat()}
-    report(context, "cluster-issue", document, done, steps)
+    return steps

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from shlex import quote
+from typing import TYPE_CHECKING
 
 import click
 
@@ -18,6 +19,10 @@ from cw_snapshot.cli.base.setup_options import (
     report,
 )
 from cw_snapshot.errors import ExitCode, UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
+    from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 
 
 @command(
@@ -83,6 +88,20 @@ def write_command(
         force=force,
     )
 
+    steps = _next_steps(context, setup, folder, old, file)
+    shown = "any idle node" if file.spares is None else compress(file.spares) or "none"
+    done = f"Wrote {path}: nodes: {compress(file.nodes)}; spares: {shown}."
+    document = {"file": str(path), "nodes": file.nodes, "spares": file.spares}
+    report(context, "cluster-write", document, done, steps)
+
+
+def _next_steps(
+    context: CommandContext, setup: SetupFolder, folder: Path, old: ClusterFile | None, file: ClusterFile
+) -> list[Step]:
+    from cw_snapshot.coordinator.schedulers.host_lists import compress
+
+    issued = setup.nodes()
+    path = setup.cluster_file
     steps: list[Step] = []
     if (other := [node for node, at in file.nodes.items() if issued.get(node) != at]) and setup.has_authority:
         what = f"issue the files of {compress(other)}, which have none for these addresses"
@@ -100,7 +119,4 @@ def write_command(
     if old and file.store and not old.store:
         steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))
     steps.append(("check the cluster", ["cw-snapshot doctor"]))
-    shown = "any idle node" if file.spares is None else compress(file.spares) or "none"
-    done = f"Wrote {path}: nodes: {compress(file.nodes)}; spares: {shown}."
-    document = {"file": str(path), "nodes": file.nodes, "spares": file.spares}
-    report(context, "cluster-write", document, done, steps)
+    return steps

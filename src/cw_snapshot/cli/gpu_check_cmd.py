@@ -96,11 +96,7 @@ def gpu_check_command(
     if work and work.exists() and not work.is_dir():
         raise UsageError(what=f"{work}, which --work names, is not a folder")
     page = page_file(output, "cw-snapshot-gpu-check.html", force=force)
-    archive = absolute(archive or time.strftime(ARCHIVE_NAME, time.gmtime()))
-    if archive.is_dir() or not archive.parent.is_dir():
-        raise UsageError(what=f"--archive must name a file in a folder that exists, not {archive}")
-    if archive.exists() and not force:
-        raise UsageError(what=f"{archive} exists: --force replaces it, --archive writes elsewhere")
+    archive = _archive_file(archive, force=force)
     options = GpuCheckOptions(
         archive=archive,
         only=only,
@@ -125,3 +121,13 @@ def gpu_check_command(
     files = {"archive": str(options.archive), "page": page and str(page)}
     context.emit("gpu-check", report.to_json() | files | {"exit_code": int(code)}, lambda: None)
     return int(code)
+
+
+def _archive_file(archive: Path | None, *, force: bool) -> Path:
+    """Check now that the archive can be written, and not after the node was drained for the steps."""
+    archive = absolute(archive or time.strftime(ARCHIVE_NAME, time.gmtime()))
+    if archive.is_dir() or not archive.parent.is_dir():
+        raise UsageError(what=f"--archive must name a file in a folder that exists, not {archive}")
+    if archive.exists() and not force:
+        raise UsageError(what=f"{archive} exists: --force replaces it, --archive writes elsewhere")
+    return archive

@@ -90,20 +90,21 @@ def migrate_command(
     Without --to, or with --or-restart or --drain, the job's scheduler is asked for the new nodes and told
     about the old ones.
     """
-    if (or_restart or drain) and (settle or plan):
-        raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
+    if or_restart or drain:
+        _refuse_with_restart(settle=settle, plan=plan)
     if live_gpu and not (gpu and or_restart):
         raise UsageError(what="--live-gpu needs --gpu and --or-restart; --gpu alone migrates live")
-    if settle and (sources or destinations or plan):
-        raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
-    if not settle and assume_dead:
-        raise UsageError(what="--assume-dead is an option of `settle`. To replace a dead node, use `recover`")
-    if not settle and not sources:
-        raise UsageError(what="name the node to leave with --from NODE")
-    old, new = (NodeNames()([n for names in given for n in names]) or [] for given in (sources, destinations))
     if settle:
+        if sources or destinations or plan:
+            raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
         settle_migration(context, job, assume_dead)
         return
+    if assume_dead:
+        raise UsageError(what="--assume-dead is an option of `settle`. To replace a dead node, use `recover`")
+    if not sources:
+        raise UsageError(what="name the node to leave with --from NODE")
+    old = _joined(sources)
+    new = _joined(destinations)
     nodes = nodes_of(context, job)
     from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -116,12 +117,9 @@ def migrate_command(
     request = MigrationRequest(job, old, new, interfaces, force, gpu=live, resets_idle=or_restart)
     with TerminalProgress() as display:
         report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
-    if not force and plan and (bad := refusals(report.findings)):
+    if plan and not force and (bad := refusals(report.findings)):
         raise MigrationRefusedError(bad)
-    for finding in merge_similar(report.findings):
-        note(printable(f"{label(finding)}: {finding}"))
-    for line in report.notes:
-        note(printable(f"note: {line}"))
+    _note_remarks(report)
     if plan:
         context.answer("migrate-plan", report.to_json(), lambda: _print_plan(report))
     else:
@@ -155,3 +153,20 @@ def _print_report(report: MigrationReport) -> None:
                 f", {size_text(t['ahead_bytes'])} pre-copied, {size_text(t['changed_bytes'])} in the pause"
             )
         click.echo(line)
+
+
+def _note_remarks(report: MigrationReport) -> None:
+    for finding in merge_similar(report.findings):
+        note(printable(f"{label(finding)}: {finding}"))
+    for line in report.notes:
+        note(printable(f"note: {line}"))
+
+
+def _refuse_with_restart(*, settle: bool, plan: bool) -> None:
+    if settle or plan:
+        raise UsageError(what=f"--or-restart and --drain don't go with {'--settle' if settle else '--plan'}")
+
+
+def _joined(lists: tuple[list[str], ...]) -> list[str]:
+    """Return the nodes of an option that was given several times."""
+    return NodeNames()([node for names in lists for node in names]) or []

@@ -160,7 +160,7 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     lines += [
         f"left out: {name}: {why}"
         for name, why in list(verdict.silent.items())[:_SHOWN]
-        if not any(one.evidence.startswith(f"{name} is") for one in verdict.doubts)
+        if all(doubt.left_out != name for doubt in verdict.doubts)
     ]
     if verdict.not_probed:
         lines.append(verdict.not_probed)

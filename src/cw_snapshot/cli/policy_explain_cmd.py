@@ -22,8 +22,11 @@ _TIMEOUT = timedelta(seconds=30)
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.admin.status.outages import OutageReport
+    from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+    from cw_snapshot.coordinator.policy.config.rules import RunningJob
     from cw_snapshot.coordinator.policy.explain.explanation import PolicyExplanation
     from cw_snapshot.coordinator.policy.explain.own_checkpoints import CheckpointComparison
+    from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -72,18 +75,44 @@ def explain_command(
         _warn_of_witnesses(context, only)
 
 
+def _explanations(
+    context: CommandContext, document: PolicyDocument, jobs: list[RunningJob], now: Instant
+) -> list[PolicyExplanation]:
+    """Explain each job's policy, with what runners have saved about the job."""
+    from cw_snapshot.coordinator.policy.explain import explanation
+    from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+    from cw_snapshot.coordinator.policy.jobs import state
+    from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+    from cw_snapshot.snapshot.kernel.procfs import boot_id
+
+    settings = context.settings
+    repository = context.repository()
+    documents = cluster_documents(settings)
+    on_nodes = {j.id for j in jobs if j.hosts and not j.namespace}
+
+    def state_of(job: str) -> state.PolicyJobState:
+        place = documents if job in on_nodes else settings.state_dir
+        return state.StateStore(place, boot_id()).load(job, now, runs=True)
+
+    charts = HealingStateStore(documents, boot_id())
+    return explanation.explain(document, jobs, state_of, repository, now, charts)
+
+
+def _drop_runs_of(down: list[OutageReport], found: list[PolicyExplanation]) -> None:
+    """A job that is down won't be taken as planned."""
+    for explanation in found:
+        if any(outage.job == explanation.job for outage in down):
+            explanation.runs = []
+
+
 def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
     from cw_snapshot.coordinator.admin.status.overview import read_overview
     from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
     from cw_snapshot.coordinator.policy.config import parser
     from cw_snapshot.coordinator.policy.config.settings import settings_of
-    from cw_snapshot.coordinator.policy.explain import explanation
-    from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
-    from cw_snapshot.coordinator.policy.jobs import discovery, state
-    from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+    from cw_snapshot.coordinator.policy.jobs import discovery
     from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
-    from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
     document = parser.read_policy(file)
@@ -100,18 +129,8 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     ]
     if only is not None and not (jobs or down):
         raise UsageError(what=f"no job {only} runs here")
-    repository = replace(context, settings=settings).repository()
-    documents, on_nodes = cluster_documents(settings), {j.id for j in jobs if j.hosts and not j.namespace}
-
-    def state_of(job: str) -> state.PolicyJobState:
-        place = documents if job in on_nodes else settings.state_dir
-        return state.StateStore(place, boot_id()).load(job, now, runs=True)
-
-    charts = HealingStateStore(documents, boot_id())
-    found = explanation.explain(document, jobs, state_of, repository, now, charts)
-    for one in found:
-        if any(outage.job == one.job for outage in down):
-            one.runs = []
+    found = _explanations(replace(context, settings=settings), document, jobs, now)
+    _drop_runs_of(down, found)
     if picture is not None:
         _plot(picture, found)
     works = cluster.runner if cluster else runner_is_active(settings.state_dir)

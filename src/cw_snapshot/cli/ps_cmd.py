@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
@@ -50,7 +50,7 @@ def _state(
     :param findings: collects what the checks of each job's trees have found.
     """
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
-    from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+    from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 
     try:
         cluster = context.cluster()
@@ -58,23 +58,13 @@ def _state(
         findings[job.id] = findings_of(now, trees)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
-        answers = trees.values()
     except CwError as error:
         if job.stopped:
             return "ended"
         unknown.add(str(error))
         return "unknown"
-    facts = [answer for answer in answers if not isinstance(answer, CwError)]
-    running = sum(one.state == wire.JobFacts.RUNNING for one in facts)
-    if running == len(job.nodes):
-        return "running"
-    if len(facts) < len(job.nodes):
-        unknown.update(str(answer) for answer in answers if isinstance(answer, CwError))
-        return "unknown"
-    if running:
-        return "partial"
-    ended = job.stopped or all(one.state == wire.JobFacts.ENDED for one in facts)
-    return "ended" if ended else "lost"
+    unknown.update(str(answer) for answer in trees.values() if isinstance(answer, CwError))
+    return listed_state(survey_of_answers(now, trees))
 
 
 def _read_again(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
@@ -86,6 +76,19 @@ def _read_again(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob)
             return current_record(jobs, job, context.cluster())
         return jobs.find(job.id) or job
     return job
+
+
+def _local_row(view: JobView) -> tuple[str, ...]:
+    record = view.record
+    return (
+        record.id,
+        view.describe(),
+        str(record.incarnation),
+        str(record.init) if view.state is JobState.RUNNING else "-",
+        _processes(view),
+        record.started,
+        truncate(" ".join(" ".join(record.command).split()), _LONGEST_COMMAND),
+    )
 
 
 def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[str, ...]]:
@@ -122,6 +125,17 @@ def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
     }
 
 
+def _note_same_step(job: str, state: Readiness) -> None:
+    note(printable(f"same-step recovery of job {job}: {state.verdict}"))
+    if state.steps_since_take is not None:
+        steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
+        note(f"  it could skip {steps} since the last take")
+    elif state.skippable_steps is not None:
+        note("  once the job has a snapshot")
+    elif state.verdict == "ready":
+        note("  as far as its hook or agents, which are of an older release, can tell")
+
+
 def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> None:
     later = running_findings.to_json(running_findings.since_start(found, at_start))
     for line in start_findings.warnings(job, [*at_start, *later]):
@@ -130,6 +144,15 @@ def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> Non
 
 def _findings_field(found: list[Finding]) -> dict[str, Any]:
     return {"running_findings": running_findings.to_json(found)}
+
+
+def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], list[ClusterJob]]:
+    """Return this machine's jobs, and those on nodes."""
+    on_nodes = store.cluster
+    if not everything:
+        return store.all_running(note), on_nodes.active(note)
+    views = list(read_records(store.names(), store.find, note))
+    return views, [job for job in read_records(on_nodes.names(), on_nodes.find, note) if job]
 
 
 @command("ps")
@@ -143,12 +166,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     """
     store = context.store()
     on_nodes = store.cluster
-    if everything:
-        views = list(read_records(store.names(), store.find, note))
-        known = [job for job in read_records(on_nodes.names(), on_nodes.find, note) if job]
-    else:
-        views, known = store.all_running(note), on_nodes.active(note)
-    unknown, listed = set[str](), on_nodes.listed()
+    views, known = _read_jobs(store, everything=everything)
+    unknown: set[str] = set()
+    listed = on_nodes.listed()
     found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
     found_on_nodes: dict[str, list[Finding]] = {}
     states = {job.id: _state(context, on_nodes, job, unknown, listed, found_on_nodes) for job in known}
@@ -160,35 +180,17 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
     same_step = _same_step_states(context, cluster_jobs, states)
 
+    live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
+
     def text() -> None:
-        rows: list[tuple[str, ...]] = [
-            (
-                v.record.id,
-                v.describe(),
-                str(v.record.incarnation),
-                str(v.record.init) if v.state is JobState.RUNNING else "-",
-                _processes(v),
-                v.record.started,
-                truncate(" ".join(" ".join(v.record.command).split()), _LONGEST_COMMAND),
-            )
-            for v in views
-        ]
-        rows += _cluster_rows(cluster_jobs, states)
+        rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states)]
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
         for record in (view.record for view in views if view.runs):
             _warn(record.id, record.start_findings, found_here[record.id])
-        for one in cluster_jobs:
-            if states[one.id] not in ("ended", "lost"):
-                _warn(one.id, one.start_findings, found_on_nodes.get(one.id, []))
-        for job, state in same_step.items():
-            note(printable(f"same-step recovery of job {job}: {state.verdict}"))
-            if state.steps_since_take is not None:
-                steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
-                note(f"  it could skip {steps} since the last take")
-            elif state.skippable_steps is not None:
-                note("  once the job has a snapshot")
-            elif state.verdict == "ready":
-                note("  as far as its hook or agents, which are of an older release, can tell")
+        for job in live_jobs:
+            _warn(job.id, job.start_findings, found_on_nodes.get(job.id, []))
+        for name, state in same_step.items():
+            _note_same_step(name, state)
 
     context.answer(
         "ps",
@@ -203,11 +205,19 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         },
         text,
     )
-    if outage := next(filter(None, map(on_nodes.outage, ["", *states])), None):
+    outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
+    _note_problems(context, outage, live_jobs, unknown)
+
+
+def _note_problems(
+    context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob], unknown: set[str]
+) -> None:
+    """Say on stderr what the table could not know, and which leases are short of witnesses."""
+    if outage:
         note(
             printable(f"note: jobs on nodes are listed as this machine has last read them. {outage.message}")
         )
-    if leased := [job for job in cluster_jobs if job.lease and states[job.id] not in ("ended", "lost")]:
+    if leased := [job for job in live_jobs if job.lease]:
         from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 
         with suppress(CwError):  # the note below says why the cluster can't be asked

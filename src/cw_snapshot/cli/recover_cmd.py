@@ -157,6 +157,18 @@ def _pattern(text: str) -> re.Pattern[str]:
     return pattern
 
 
+def _print_lost_work(report: RecoverReport) -> None:
+    if (replay := report.same_step) and replay.steps_lost is None:
+        click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
+    elif replay:
+        skipped = f"{replay.skipped_steps} steps were skipped"
+        click.echo(f"  {replay.steps_lost} steps lost: it goes on after step {replay.step}, and {skipped}")
+        if replay.reason:
+            click.echo(printable(f"  {replay.reason}"))
+    again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
+    click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
+
+
 def _print(report: RecoverReport) -> None:
     from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 
@@ -174,15 +186,7 @@ def _print(report: RecoverReport) -> None:
     for tree in report.trees:
         if tree["from"] != tree["to"]:
             click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
-    if (replay := report.same_step) and replay.steps_lost is None:
-        click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
-    elif replay:
-        skipped = f"{replay.skipped_steps} steps were skipped"
-        click.echo(f"  {replay.steps_lost} steps lost: it goes on after step {replay.step}, and {skipped}")
-        if replay.reason:
-            click.echo(printable(f"  {replay.reason}"))
-    again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
-    click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
+    _print_lost_work(report)
     since = _SINCE[report.death_timed_by or "command"]
     if report.death_to_first_step_seconds is not None:
         click.echo(f"  first step {report.death_to_first_step_seconds:.1f} s after {since}")

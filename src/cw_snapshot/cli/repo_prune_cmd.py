@@ -186,7 +186,36 @@ def prune_command(
                 if result.problems:
                     line |= audit.outcome_of(result.problems[0])
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
-    document = {
+    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed is None)
+    output = context.answer if dry_run else context.emit
+    if agreed is None:
+        output("repo-prune", document, lambda: click.echo("skipped: another scheduled prune has the turn"))
+        return 0
+    output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    _note_problems(result, versioned=versioned)
+    return int(ExitCode.INTEGRITY) if result.problems else 0
+
+
+def _note_problems(result: PruneResult, *, versioned: bool) -> None:
+    if versioned:
+        note(
+            "warning: the bucket keeps deleted objects as old versions (versioning or object lock). Their "
+            "space is freed when a lifecycle rule expires noncurrent versions, and their retention is over"
+        )
+    if result.retained:
+        note(f"{result.retained} objects are retained: the store does not let us delete them")
+    if result.full:
+        note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
+    if result.interrupted:
+        note("another prune is running; the next one frees the rest")
+    for problem in result.problems:
+        note(f"not copied: {problem.message}")
+    for fix in dict.fromkeys(problem.fix for problem in result.problems):
+        note(f"Fix: {fix}")
+
+
+def _document(result: PruneResult, *, dry_run: bool, versioned: bool, skipped: bool) -> dict[str, object]:
+    return {
         "dry_run": dry_run,
         "snapshots": [
             {"job": v.ref.job, "snapshot": v.ref.snapshot, "kind": v.kind.value, "kept": list(v.reasons)}
@@ -203,27 +232,6 @@ def prune_command(
         "fresh_bytes": result.plan.fresh_bytes,
         "retained": result.retained,
         "interrupted": result.interrupted,
-        "skipped": agreed is None,
+        "skipped": skipped,
         "problems": [problem.message for problem in result.problems],
     }
-    output = context.answer if dry_run else context.emit
-    if agreed is None:
-        output("repo-prune", document, lambda: click.echo("skipped: another scheduled prune has the turn"))
-        return 0
-    output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
-    if versioned:
-        note(
-            "warning: the bucket keeps deleted objects as old versions (versioning or object lock). Their "
-            "space is freed when a lifecycle rule expires noncurrent versions, and their retention is over"
-        )
-    if result.retained:
-        note(f"{result.retained} objects are retained: the store does not let us delete them")
-    if result.full:
-        note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
-    if result.interrupted:
-        note("another prune is running; the next one frees the rest")
-    for problem in result.problems:
-        note(f"not copied: {problem.message}")
-    for fix in dict.fromkeys(problem.fix for problem in result.problems):
-        note(f"Fix: {fix}")
-    return int(ExitCode.INTEGRITY) if result.problems else 0

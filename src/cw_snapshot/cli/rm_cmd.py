@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotPinnedError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
+    from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.format.commit import SnapshotRef
 
 
 @command(
@@ -44,21 +50,7 @@ def rm_command(
     repository = context.repository()
     names: list[str] = []
     drafts = CachedSnapshots(context.settings)
-    found = {}
-    for token in snapshots:
-        try:
-            found[token] = drafts.find(repository, token)
-        except CwError as error:
-            if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
-                error.evidence.append(f"{token} is a job: `rm-job {token}` removes it and its logs")
-            raise
-    for token, ref in found.items():
-        if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
-            raise UsageError(
-                what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the "
-                "one to delete by its id"
-            )
-    refs = list(dict.fromkeys(found.values()))
+    refs = _resolve(context, repository, drafts, snapshots)
     pinned = list_pins(repository)
     if not force and (kept := [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]):
         raise SnapshotPinnedError(count=len(kept), evidence=kept)
@@ -78,3 +70,24 @@ def _is_job(context: CommandContext, name: str) -> bool:
     with suppress(CwError):
         return bool(context.store().knows(name) or context.store().cluster.find(name))
     return False
+
+
+def _resolve(
+    context: CommandContext, repository: Repository, drafts: CachedSnapshots, snapshots: tuple[str, ...]
+) -> list[SnapshotRef]:
+    """Return the snapshots that the user means, each once."""
+    found = {}
+    for token in snapshots:
+        try:
+            found[token] = drafts.find(repository, token)
+        except CwError as error:
+            if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
+                error.evidence.append(f"{token} is a job: `rm-job {token}` removes it and its logs")
+            raise
+    for token, ref in found.items():
+        if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
+            raise UsageError(
+                what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the "
+                "one to delete by its id"
+            )
+    return list(dict.fromkeys(found.values()))

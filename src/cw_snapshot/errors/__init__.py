@@ -1,4 +1,5 @@
-"""The base class of all our errors, and the exit codes. An error has a message, evidence, a fix and a code.
+"""The base class of all our errors, and the exit codes. An error has a message, evidence, a fix and a code,
+and states when to retry and what is at fault.
 
 Every other package may import this one. An error's class docstring is the message that the user reads; see
 :class:`CwError`. The public API is only what `cw_snapshot` itself exports.
@@ -6,21 +7,25 @@ Every other package may import this one. An error's class docstring is the messa
 
 from cw_snapshot._system import missing_calls
 from cw_snapshot.errors.base import (
+    Blame,
     CwError,
     ExitCode,
     InternalError,
     LimitError,
     NativePartsMissingError,
+    Retry,
     SystemFailedError,
     UsageError,
 )
 
 __all__ = [
+    "Blame",
     "CwError",
     "ExitCode",
     "InternalError",
     "LimitError",
     "NativePartsMissingError",
+    "Retry",
     "SystemFailedError",
     "UsageError",
 ]

@@ -6,7 +6,7 @@ import errno
 import inspect
 import re
 from collections.abc import Sequence
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Any
 
 
@@ -56,6 +56,49 @@ EXIT_MEANING: dict[ExitCode, str] = {
     ExitCode.AGAIN: "the job was saved and ended because of a notice: start it again",
 }
 
+
+class Retry(StrEnum):
+    """When the command that has failed is worth repeating."""
+
+    AFTER_FIX = "after-fix"
+    """Only after somebody has removed the cause."""
+    AT_ONCE = "at-once"
+    """The cause is what the job did at one instant, and the job is unharmed."""
+    LATER = "later"
+    """Something is under way, missing or away, and that may pass by itself."""
+
+
+class Blame(StrEnum):
+    """What is at fault. After a failed restore, this decides whether an older snapshot is tried."""
+
+    UNKNOWN = "unknown"
+    SNAPSHOT = "snapshot"
+    """The stored data is damaged."""
+    PERHAPS_SNAPSHOT = "perhaps-snapshot"
+    """The snapshot, or else the node or the store. Only an older snapshot that works tells which."""
+    FILES = "files"
+    """The job's files differ from those that the snapshot needs."""
+    JOB = "job"
+    """What the job does, or that it may still run."""
+    NODE = "node"
+    """A machine, a container, or the software on it."""
+    OTHER_NODE = "other-node"
+    """The error only follows from that of another node in the same operation."""
+    STORE = "store"
+    """The repository as a whole, or the cluster's store."""
+    CALLER = "caller"
+    """The command's options, its key or its user's rights."""
+
+
+BLAME_BY_EXIT_CODE = {
+    ExitCode.USAGE: Blame.CALLER,
+    ExitCode.NOT_PERMITTED: Blame.CALLER,
+    ExitCode.UNREACHABLE: Blame.STORE,
+}
+"""What an error class blames if it states only its exit code. `INTEGRITY` is left out: a snapshot that is
+blamed gets marked as bad, which must not happen by default.
+"""
+
 _FIX = re.compile(r"^Fix:\s*", re.IGNORECASE)
 
 
@@ -71,6 +114,13 @@ class CwError(Exception):
     """The stable name of this kind of error in JSON output, such as `snapshot-not-found`. Every subclass
     states its own, so that renaming the class breaks no script."""
     exit_code: ExitCode = ExitCode.INTERNAL
+    retry: Retry = Retry.AFTER_FIX
+    blames: Blame = Blame.UNKNOWN
+
+    def __init_subclass__(cls) -> None:
+        stated = vars(cls)
+        if "blames" not in stated and stated.get("exit_code") in BLAME_BY_EXIT_CODE:
+            cls.blames = BLAME_BY_EXIT_CODE[cls.exit_code]
 
     def __init__(self, *, evidence: Sequence[str] = (), **fields: Any) -> None:
         paragraphs = [" ".join(p.split()) for p in inspect.cleandoc(type(self).__doc__ or "").split("\n\n")]
@@ -102,6 +152,8 @@ def _plain(value: object) -> object:
         return {key: _plain(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
         return [_plain(one) for one in value]
+    if isinstance(value, Retry | Blame):  # older releases lack these classes
+        return value.value
     return value if value is None or isinstance(value, str | int | float) else str(value)
 
 
@@ -159,6 +211,9 @@ class LimitError(CwError):
 
     code = "limit"
     exit_code = ExitCode.REFUSED
+    blames = Blame.CALLER
 
-    def __init__(self, name: str, allowed: str, found: str, fix: str) -> None:
+    def __init__(self, name: str, allowed: str, found: str, fix: str, retry: Retry = Retry.AFTER_FIX) -> None:
+        """:param retry: `LATER` for a quota, which others use too and give back."""
         super().__init__(name=name, allowed=allowed, found=found, fix=fix)
+        self.retry = retry

@@ -210,6 +210,26 @@ class Lab:
         draft.replace(self._mark_path(node, kind))
 
 
+def _create(lab: Lab, *, etcd: bool) -> None:
+    from cw_snapshot.lab import certificates  # cryptography is slow to import
+
+    plan = lab.plan
+    network.create(plan)
+    lab.folder.mkdir(mode=0o700)
+    certificates.write_certificates(
+        f"lab {plan.name}",
+        {node.name: node.address for node in plan.members},
+        agents.certificates_folder(lab.folder),
+        lab.etcd.addresses if etcd else {},
+        [ROOT] if etcd else [],
+    )
+    if etcd:
+        network.add_etcd_addresses(plan)
+        lab.etcd.create()
+    agents.write_cluster(plan, lab.folder, [*lab.etcd.endpoints.values()] if etcd else [])
+    agents.start_missing(plan, lab.folder)
+
+
 def up(
     name: str, nodes: int, nics: int, *, etcd: bool = False, leaves: int = 0, spines: int = 0
 ) -> tuple[Lab, bool]:
@@ -221,8 +241,6 @@ def up(
     :param leaves: with `spines`, join the nodes by so many routers.
     :raises LabDiffersError: the lab is already up, with another shape or without etcd.
     """
-    from cw_snapshot.lab import certificates  # cryptography is slow to import
-
     _check(name, nodes, nics)
     if (leaves or spines) and not (2 <= leaves <= min(nodes, MAX_LEAVES) and 1 <= spines <= MAX_SPINES):
         raise UsageError(
@@ -245,20 +263,7 @@ def up(
         plan = LabTopology(name, nodes, nics, _choose_block(name), leaves, spines)
         lab = Lab(plan, FOLDER / name)
         try:
-            network.create(plan)
-            (FOLDER / name).mkdir(mode=0o700)
-            certificates.write_certificates(
-                f"lab {name}",
-                {node.name: node.address for node in plan.members},
-                agents.certificates_folder(FOLDER / name),
-                lab.etcd.addresses if etcd else {},
-                [ROOT] if etcd else [],
-            )
-            if etcd:
-                network.add_etcd_addresses(plan)
-                lab.etcd.create()
-            agents.write_cluster(plan, FOLDER / name, [*lab.etcd.endpoints.values()] if etcd else [])
-            agents.start_missing(plan, FOLDER / name)
+            _create(lab, etcd=etcd)
         except BaseException:
             _remove(name)
             raise

@@ -143,6 +143,17 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             log.unusable = log.stop
         return True
 
+    def _write_only(self, others: list[int], name: str, call: Any, written: list[Any]) -> None:
+        """Make a call for those of its tensors alone that are at the positions `others`."""
+        log = self._log
+        # One call for all averages: the small ones are not rescued, so it must still write those.
+        if "_foreach_" not in name or len(call.args[0]) != len(written):
+            log.refuse(f"{name} writes tensors that were rescued, and others")
+        args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
+        if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
+            log.refuse(f"{name} reads a tensor that was not computed")
+        call.operator(*args, **call.keywords)
+
     def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
         """Pass over a write whose effect the installed tensors already hold."""
         log, state = self._log, self._state
@@ -151,13 +162,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
             log.refuse(f"{name} writes tensors that were rescued at different points")
         if others := [at for at, one in enumerate(written) if marks.role_of(one) != "state"]:
-            # One call for all averages: the small ones are not rescued, so it must still write those.
-            if "_foreach_" not in name or len(call.args[0]) != len(written):
-                log.refuse(f"{name} writes tensors that were rescued, and others")
-            args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
-            if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
-                log.refuse(f"{name} reads a tensor that was not computed")
-            call.operator(*args, **call.keywords)
+            self._write_only(others, name, call, written)
         result = written[0] if returns else None
         ahead = [one for key, one in keys.items() if state.writes[key] < state.ahead[key]]
         log.notes.append((name, self._describe(result, written)))

@@ -6,19 +6,17 @@ import pickle
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Callable
+from typing import Any, Callable, Protocol
 
 import torch
 
 from . import frameworks
-from .comparison import RankComparison
 from .gate.step_gate import StepGate
 from .glue import JournalingMode
 from .journal import StepRecord
 from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
-from .replay import RankReplay
 from .state import devices, marks, results
 from .state.kept import KeptTensors
 from .state.training_state import TrainingState
@@ -34,6 +32,30 @@ _MOST_LATE = 8
 _MOST_NOTES = 200_000
 
 
+class Replay(Protocol):
+    """What the hook drives of a `replay.RankReplay`."""
+
+    number: int
+    phase: str
+
+    def advance(self, hook: RankHook) -> None: ...
+
+    def end_if_late(self, hook: RankHook) -> None: ...
+
+    def give_up(self, hook: RankHook) -> None: ...
+
+
+class Comparison(Protocol):
+    """What the hook drives of a `comparison.RankComparison`."""
+
+    number: int
+    hold: bool
+
+    def report(self, hook: RankHook) -> None: ...
+
+    def stand_still(self) -> None: ...
+
+
 class RankHook:
     """The hook's state in one rank. Other threads may set `replay`, and hold `update` to stop the rank."""
 
@@ -43,9 +65,9 @@ class RankHook:
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
-        self.replay: RankReplay | None = None
+        self.replay: Replay | None = None
         """None again once the replay has ended well."""
-        self.comparison: RankComparison | None = None
+        self.comparison: Comparison | None = None
         self.update = self.state.lock
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
@@ -164,6 +186,18 @@ class RankHook:
                 log.forbid(gate.off, at_line=False)
         return voted
 
+    def _stops(self) -> list[tuple[int, str]]:
+        """Return the steps that this one shows to be unskippable, each with the reason."""
+        log = self.log
+        stops = [(log.step, log.stop)] if log.stop else []
+        steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
+        if kept := max((step for step in steps if step < log.step - 1), default=0):
+            stops.append((kept, "the script keeps a large result of it"))
+        # A stop, so that a replay computes this step and makes the same choice.
+        if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
+            stops.insert(0, (log.step, "results are journaled whole from here on"))
+        return stops
+
     def _record(self, optimizer: Any) -> StepRecord:
         log, state = self.log, self.state
         if not log.ban:
@@ -179,13 +213,7 @@ class RankHook:
                 if state.replaced():
                     log.cannot_skip("the script replaces the `.data` of a parameter")
                     log.unusable = log.stop
-                stops = [(log.step, log.stop)] if log.stop else []
-                steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
-                if kept := max((step for step in steps if step < log.step - 1), default=0):
-                    stops.append((kept, "the script keeps a large result of it"))
-                # A stop, so that a replay computes this step and makes the same choice.
-                if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
-                    stops.insert(0, (log.step, "results are journaled whole from here on"))
+                stops = self._stops()
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
                 if self.kept.search_due or (log.step >= self._next_search and not self._found):

@@ -115,6 +115,15 @@ class RegionRunner:
         if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
             self._log.refuse(f"{kind} gets a tensor that was not computed")
 
+    def _check_weights(self, kind: str, before: Any) -> None:
+        """Make this step a stop if a region has touched more than the parameters' gradients."""
+        log = self._log
+        if before and before != self._weights():
+            log.cannot_skip(f"{kind} changes the weights")
+            log.unusable = log.stop
+        if kind == "backward" and self._state.has_other_gradients():
+            log.cannot_skip("backward computes the gradient of a tensor that is no parameter")
+
     def run(self, kind: str, call: Callable[[], Any], arguments: Any) -> Any:
         log, state = self._log, self._state
         with log.guard:
@@ -159,11 +168,7 @@ class RegionRunner:
                 assigned, after = self.changes_since(kind, before), flatten(arguments, [])
                 if versions != _versions(inputs) or not _same_leaves(leaves, after):
                     log.cannot_skip(f"{kind} changes its input")
-                if weights and weights != self._weights():
-                    log.cannot_skip(f"{kind} changes the weights")
-                    log.unusable = log.stop
-                if kind == "backward" and state.has_other_gradients():
-                    log.cannot_skip("backward computes the gradient of a tensor that is no parameter")
+                self._check_weights(kind, weights)
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
                 if note and note[1:] != produced[1:]:
                     log.refuse(f"{kind} gives another result than in the first run")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import Blame, CwError, ExitCode
 
 
 class TensorsDamagedError(CwError):
@@ -14,6 +14,7 @@ class TensorsDamagedError(CwError):
 
     code = "tensors-damaged"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.SNAPSHOT
 
 
 class TensorMismatchError(CwError):

@@ -10,9 +10,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, TargetContainer
 from cw_snapshot.coordinator.recovery import container_rollback
-from cw_snapshot.coordinator.recovery.container_loss import ContainerTree, assess_containers
 from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerRollback,
     ContainerSurvey,
@@ -20,8 +22,8 @@ from cw_snapshot.coordinator.recovery.container_rollback import (
 )
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
-SURVIVOR = ContainerTree("n1", 0, 0, "running", standby="7-1", trees=2)
-LOST = ContainerTree("n2", 1, 0, "lost")
+SURVIVOR = TreeRecord("n1", 0, 0, "running", standby="7-1", trees=2)
+LOST = TreeRecord("n2", 1, 0, "lost")
 SPARE = Standby("a", 2, 2, "n3", TargetContainer(Placeholder(8, 1), "", None))
 RESTORED = [replace(SURVIVOR, tree=tree, incarnation=1, restored_from="s") for tree in (0, 1)]
 SILENT = NodeUnreachableError(node="n1", address="n1:1", why="timeout")
@@ -29,7 +31,14 @@ SILENT = NodeUnreachableError(node="n1", address="n1:1", why="timeout")
 
 def survey(*seen, **facts):
     found = ContainerSurvey(
-        assess_containers(2, seen, []), [*seen], [SPARE], ["n1", "n2", "n3"], [], {}, False, False, 1
+        JobSurvey(JobKind.CONTAINERS, 2, [*seen]),
+        waiting=[SPARE],
+        awake=["n1", "n2", "n3"],
+        silent=[],
+        errors={},
+        migrating=False,
+        stopped_up_to=-1,
+        unused=1,
     )
     return replace(found, **facts)
 

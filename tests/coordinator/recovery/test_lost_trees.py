@@ -7,17 +7,12 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster.lost_trees import (
-    TreeRecord,
-    assess_loss,
-    is_outdated,
-    lineage,
-    orphaned_trees,
-    reconstruct_job,
-    stale_trees,
-    unreachable_trees,
-)
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.proofs import Proof
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, reconstruct_job, stale_trees
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
+from cw_snapshot.coordinator.recovery.lineage import lineage
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
 from cw_snapshot.storage.format.commit import Commit, NodeManifest
 
@@ -27,6 +22,10 @@ A, B = TreeRecord("a", 0, 1, "running", started="2001"), TreeRecord("b", 1, 1, "
 
 def ended(sighting, code):
     return replace(sighting, state="ended", exit_code=code)
+
+
+def assess_loss(job, seen, awake, others=(), broken=()):
+    return assess(replace(JobSurvey.of_record(job, seen, awake, others), broken=broken))
 
 
 def commit(number, job):
@@ -59,7 +58,7 @@ def commit(number, job):
 )
 def test_what_is_lost(job, seen, awake, lost, suspects):
     loss = assess_loss(job, seen, list(awake))
-    assert (loss.trees, loss.suspects) == (lost, suspects)
+    assert (loss.lost, loss.suspects) == (lost, suspects)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +73,7 @@ def test_what_is_lost(job, seen, awake, lost, suspects):
 )
 def test_what_is_lost_with_a_broken_node(job, seen, awake, lost, suspects):
     loss = assess_loss(job, seen, list(awake), broken=["b"])
-    assert (loss.trees, loss.suspects) == (lost, suspects)
+    assert (loss.lost, loss.suspects) == (lost, suspects)
 
 
 def test_a_record_is_outdated_by_what_is_newer_only():
@@ -99,7 +98,7 @@ def test_the_nodes_know_more_than_the_snapshot():
 
 def test_an_earlier_run_elsewhere_does_not_hide_a_dead_node():
     seen = [replace(ended(A, 0), node="c", started="2000"), B]
-    assert assess_loss(reconstruct_job(commit(1, JOB), seen), seen, ["b", "c"]).nodes == ["a"]
+    assert assess_loss(reconstruct_job(commit(1, JOB), seen), seen, ["b", "c"]).suspects == ["a"]
 
 
 def test_only_this_runs_past_can_bring_it_back():
@@ -145,9 +144,11 @@ def test_no_output_hides_a_later_step(junk):
 @pytest.mark.parametrize(("others", "trees"), [([], [1]), (["c"], [0, 1])])
 def test_a_broken_node_that_answers_is_no_reason_to_wait_for_its_lease(others, trees):
     loss = assess_loss(JOB, [A], ["a"], others, broken=["a"])
-    assert (loss.trees, unreachable_trees(loss, loss.suspects)) == ([0, 1], trees)
+    leased = replace(loss, proofs=dict.fromkeys(loss.suspects, Proof.LEASE))
+    assert (loss.lost, NodeLossReport(JOB, None, leased).trees_out_of_reach) == ([0, 1], trees)
 
 
-@pytest.mark.parametrize(("other", "alone"), [(A, []), (ended(A, 0), []), (ended(A, 137), [B])])
-def test_trees_that_run_on_alone(other, alone):
-    assert orphaned_trees(JOB, [other, B, ended(replace(A, node="c", incarnation=0), 1)]) == alone
+@pytest.mark.parametrize(("other", "failed"), [(A, {}), (ended(A, 0), {}), (ended(A, 137), {"a": 137})])
+def test_a_tree_that_runs_on_alone(other, failed):
+    found = assess_loss(JOB, [other, B, ended(replace(A, node="c", incarnation=0), 1)], "abc")
+    assert (found.exit_codes, found.is_over, found.survivors[1]) == (failed, bool(failed), B)

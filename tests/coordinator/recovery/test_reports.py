@@ -7,14 +7,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
-from cw_snapshot.coordinator.cluster.lost_trees import (
-    JobLoss,
-    TreeRecord,
-    assess_loss,
-    loss_causes,
-    state_without_loss,
-)
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey
+from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, loss_causes
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
@@ -46,7 +41,9 @@ def test_survivors_that_go_on_after_the_death_lose_that_work_too(monkeypatch):
     lease = LeaseStatus(JOB.incarnation, timedelta(seconds=30), {}, {1: 35.0}, [])
     survey = NodeSurvey(1000.0, [survivor], JOB.nodes[:1], [], {})
     watch = RecoveryTimer(RecoverReport("job"), None, DEFAULT_STEP_PATTERN)
-    watch.time_death(NodeLossReport(JobLoss(JOB, [1], JOB.nodes[1:]), survey, {}, lease, 1000.0))
+    watch.time_death(
+        NodeLossReport(JOB, survey, JobAssessment(lost=[1], suspects=JOB.nodes[1:]), lease, 1000.0)
+    )
     watch.time_redone(JOB, replace(commit(1, JOB), summary={"take": {"paused_at": 967.0}}))
     watch.time_running()
     assert (watch.report.redone_seconds, watch.report.death_to_running_seconds) == (32.5, 33.0)
@@ -78,12 +75,18 @@ def trees(*states: tuple[int, str, int | None]) -> list[TreeRecord]:
     ],
 )
 def test_causes_of_a_loss(seen, awake, broken, causes):
-    assert loss_causes(assess_loss(RESTORED, seen, awake, (), broken), seen, awake, broken) == causes
+    survey = replace(JobSurvey.of_record(RESTORED, seen, awake), broken=list(broken))
+    assert loss_causes(survey, assess(survey)) == causes
+
+
+def state_without_loss(job, seen):
+    found = assess(JobSurvey.of_record(job, seen, job.nodes))
+    return found.verdict.name, found.exit_codes
 
 
 def test_why_nothing_is_recovered():
     runs, done, failed = (1, "running", None), (1, "ended", 0), (1, "ended", 3)
-    assert state_without_loss(RESTORED, trees(runs, done)) == ("running", {})
-    assert state_without_loss(RESTORED, trees(done, done)) == ("finished", {})
-    assert state_without_loss(RESTORED, trees(runs, failed)) == ("failed", {"b": 3})
-    assert state_without_loss(replace(RESTORED, stop_asked=True), trees(failed, failed)) == ("stopped", {})
+    assert state_without_loss(RESTORED, trees(runs, done)) == ("WHOLE", {})
+    assert state_without_loss(RESTORED, trees(done, done)) == ("ENDED", {})
+    assert state_without_loss(RESTORED, trees(runs, failed)) == ("ENDED", {"b": 3})
+    assert state_without_loss(replace(RESTORED, stop_asked=True), trees(runs, runs)) == ("ENDED", {})

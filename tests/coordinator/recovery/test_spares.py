@@ -12,8 +12,8 @@ import pytest
 
 from cw_snapshot.coordinator.cluster import spares
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
-from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord
-from cw_snapshot.coordinator.cluster.node_survey import NodeSurvey
+from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA
 from cw_snapshot.coordinator.config.settings import Settings

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
@@ -26,8 +27,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
-from cw_snapshot.coordinator.standby import peers
-from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
+from cw_snapshot.coordinator.standby import peers, restart_proof
 from tests.coordinator.records.test_index import on_nodes, record_of
 from tests.loopback import agent_on_loopback
 
@@ -42,9 +42,8 @@ def test_only_a_lasting_lack_of_any_sign_counts_as_death() -> None:
     }
 
     def doubted(now: float, **changed: ProbeResult) -> list[str]:
-        return [
-            line.partition(":")[0] for line in silence.reasons_to_wait(signs | changed, ["host", "gone"], now)
-        ]
+        dead = silence.long_silent(signs | changed, ["host", "gone"], now)
+        return [node for node in signs if node not in dead]
 
     assert doubted(0) == doubted(14) == list(signs)
     assert doubted(15) == doubted(9999) == ["slow", "host"]
@@ -62,7 +61,10 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         cluster, settings = Cluster.load(file), Settings(lasting / "n2", cluster=file)
         records = JobRecords(settings.state_dir)
         caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records, key="1-1")
-        caller.request, caller.standbys = SimpleNamespace(spare=False), StandbyRegistry(settings.state_dir)
+        caller.request, caller.standbys = (
+            SimpleNamespace(spare=False, trees=1),
+            StandbyRegistry(settings.state_dir),
+        )
         caller.requires_proof, caller.alone = False, True
         caller.standbys.bind(os.getpid(), "job")
         handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
@@ -95,7 +97,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
         agent.kill()
         agent.wait()
-        short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
+        short.setattr(
+            restart_proof, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: [])
+        )
         assert peers.find_remote_standbys(caller, SilentNodes(0)) == ([], ["n1"])
         caller.requires_proof = True
         with pytest.raises(NodesMayRunJobError, match="n1: it is silent, and this container goes on only"):

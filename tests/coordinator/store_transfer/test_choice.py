@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from cw_snapshot.coordinator.admin.import_export.choice import RecordedJob, best_record, relocated
-from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 
 THEN, LATER = "2026-01-01T00:00:00+00:00", "2026-01-02T00:00:00+00:00"

@@ -65,6 +65,15 @@ def _find_sort(kind: type) -> str:
 _sort: Callable[[type], str] = functools.lru_cache(4096)(_find_sort)
 
 
+def _attributes(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
+    kind = type(value)
+    yield from ((None, getattr(value, "__dict__", None)), (None, kind))
+    if _has_slots(kind):
+        yield from ((None, one) for one in gc.get_referents(value))
+    if issubclass(kind, torch.nn.Module) and id(value) not in known:  # so its buffers are not journaled
+        yield from list(vars(value).get("_buffers", {}).items())
+
+
 def _children(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
     """Yield what an object leads to. Under the key None is what belongs to the object itself."""
     kind = type(value)
@@ -89,11 +98,7 @@ def _children(value: Any, known: Container[int]) -> Iterator[tuple[Any, Any]]:
         if _is_users(sys.modules.get(value.__module__)):
             yield from ((None, one) for one in (*gc.get_referents(vars(value)), *value.__bases__))
     elif _sort(kind) == "object":
-        yield from ((None, getattr(value, "__dict__", None)), (None, kind))
-        if _has_slots(kind):
-            yield from ((None, one) for one in gc.get_referents(value))
-        if issubclass(kind, torch.nn.Module) and id(value) not in known:  # so its buffers are not journaled
-            yield from list(vars(value).get("_buffers", {}).items())
+        yield from _attributes(value, known)
 
 
 def _has_slots(kind: type) -> bool:

@@ -1,4 +1,4 @@
-"""Decides which unreachable nodes a standby may count as dead before it restores its job. Pure."""
+"""Tracks for how long unreachable nodes have shown no sign of life. Pure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,8 @@ from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 
 @dataclass(slots=True)
 class SilentNodes:
-    """Tracks for how long unreachable nodes have shown no sign of life, to decide when a standby may count
-    them as dead and restore its job.
-
-    A waiting standby means that the scheduler has restarted the job's containers. That is accepted as proof
-    of death for a node that does not react at all, but not for one that still reacts to a connection to its
-    agent's port. With the store in Kubernetes, the nodes of a pod's job need more: see :mod:`pod_hosts`.
+    """The clock behind `Proof.SILENCE`. A node that still reacts to a connection to its agent's port is not
+    silent.
 
     :param patience: for how many seconds a node must show no sign of life.
     """
@@ -23,10 +19,8 @@ class SilentNodes:
     patience: float
     _since: dict[str, float] = field(default_factory=dict)
 
-    def reasons_to_wait(
-        self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float
-    ) -> list[str]:
-        """Return a reason to delay the restore for each node that may still run the job.
+    def long_silent(self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float) -> set[str]:
+        """Return the nodes that have shown no sign of life for long enough.
 
         :param signs: the result of probing the agent's port, for each node that doesn't answer and is not
             known to be off.
@@ -39,5 +33,4 @@ class SilentNodes:
             for node, sign in signs.items()
             if sign is ProbeResult.NONE or (sign is ProbeResult.REFUSES and node not in hosts)
         }
-        dead = {node for node, since in self._since.items() if now - since >= self.patience}
-        return [f"{node}: {sign.value}" for node, sign in signs.items() if node not in dead]
+        return {node for node, since in self._since.items() if now - since >= self.patience}

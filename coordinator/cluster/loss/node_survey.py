@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_each
-from cw_snapshot.coordinator.cluster.lost_trees import TreeRecord, assess_loss, loss_causes
+from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, current_trees
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion
+from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
+
+_TREE_STATES = {JobFacts.RUNNING: "running", JobFacts.ENDED: "ended"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,9 +82,59 @@ def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> dict
     migrating = undecided_migration_nodes(jobs, job.id)
     found = survey_nodes(job.id, cluster, [*job.nodes, *migrating])
     found.raise_agent_errors(job.nodes)
-    loss = assess_loss(job, found.seen, found.awake, migrating)
-    if not (loss.trees or loss.suspects) or jobs.find(job.id) != job:
+    survey = JobSurvey.of_record(job, found.seen, found.awake, migrating)
+    survey = replace(survey, migration_undecided=bool(migrating))
+    loss = assess(survey)
+    if not loss.is_down or jobs.find(job.id) != job:
         return {}
     silent = dict.fromkeys(loss.suspects, "silent")
     # During a start, migration or restore, trees are missing for a good reason.
-    return silent if jobs.is_changing(job.id) else loss_causes(loss, found.seen, found.awake) | silent
+    return silent if jobs.is_changing(job.id) else loss_causes(survey, loss) | silent
+
+
+def loss_causes(survey: JobSurvey, loss: JobAssessment) -> dict[str, str]:
+    """Return a key of `wording.LOSS_CAUSES` for each node of a recorded job with a lost tree, or else for
+    each suspect.
+    """
+    job = survey.record
+    assert job is not None
+    current = {tree.node: tree for tree in current_trees(job, survey.trees)}
+    # A restore writes the job's record before its trees. If it is cut off, healthy nodes lack their trees.
+    never_ran = bool(job.restored_from) and not loss.survivors
+
+    def cause(node: str) -> str:
+        if node in survey.silent:
+            return "silent"
+        if node in survey.broken:
+            return "broken"
+        gone = current[node].state == "lost" if node in current else not never_ran
+        return "vanished" if gone else "unfinished"
+
+    return {node: cause(node) for node in [job.nodes[tree] for tree in loss.lost] or loss.suspects}
+
+
+def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]) -> JobSurvey:
+    """Return a job's survey from each tree's own node alone. That is cheaper than :func:`survey_nodes`, and
+    blind to trees elsewhere.
+
+    :param answers: by tree. A tree without one counts as silent.
+    """
+    trees = []
+    for number, facts in answers.items():
+        if not isinstance(facts, CwError):
+            state = _TREE_STATES.get(facts.state, "lost")
+            exit_code = (facts.exit_code or facts.signal) if state == "ended" else None
+            trees.append(TreeRecord(job.nodes[number], number, job.incarnation, state, exit_code))
+    answered = {tree.tree for tree in trees}
+    silent = {node for number, node in enumerate(job.nodes) if number not in answered}
+    return JobSurvey.of_record(job, trees, set(job.nodes) - silent)
+
+
+def listed_state(survey: JobSurvey) -> str:
+    """Return the word for a recorded job in `ps` and on the status page."""
+    found = assess(survey)
+    if survey.silent:
+        return "unknown"
+    if found.survivors:
+        return "running" if len(found.survivors) == survey.size else "partial"
+    return "ended" if found.is_over else "lost"

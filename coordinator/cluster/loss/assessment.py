@@ -1,0 +1,254 @@
+"""Says from one survey whether a job is whole, ended, lost or in need of proof. Pure.
+
+`recover`, standbys, the policy, `ps` and the status page all call :func:`assess`.
+
+Invariant: every node on which a tree of the job may run either answers, so that the tree can be killed, or is
+a suspect. A job is `LOST`, and may be brought back, only when each suspect is proven dead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+
+from cw_snapshot.coordinator.cluster.loss.proofs import ACCEPTED_PROOFS, JobKind, Proof, SilentNode, proofs_of
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, current_trees
+from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+_RESTARTED = (JobKind.NEW_CONTAINERS, JobKind.NEW_CONTAINERS_WITH_PROOF, JobKind.NEW_PODS)
+
+
+class JobVerdict(Enum):
+    WHOLE = auto()
+    """No tree is lost, and some run."""
+    ENDED = auto()
+    """It was stopped, has finished, or has failed by itself. Nothing brings it back."""
+    NEEDS_PROOF = auto()
+    """It can't go on, and a silent node may still run a part of it."""
+    LOST = auto()
+    """It can't go on, and all that still runs of it can be killed."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobSurvey:
+    """What the nodes, the records and the user say of a job."""
+
+    kind: JobKind
+    size: int
+    """The number of its trees."""
+    trees: Sequence[TreeRecord] = ()
+    """What the nodes that answer have, also of earlier incarnations."""
+    silent: Mapping[str, SilentNode] = field(default_factory=dict)
+    """The nodes that do not answer and may run a tree."""
+    record: ClusterJob | None = None
+    """Containers that roll a job back by themselves have none: it may be on the dead node."""
+    broken: Collection[str] = ()
+    """The nodes whose trees count as lost even if they run."""
+    refusing: Sequence[int] = ()
+    """The trees that have refused a same-step replay. They run, but will never go on."""
+    migration_undecided: bool = False
+    lease_left: Mapping[int, float] | None = None
+    """The seconds that each tree's lease has left. Only given by a caller that would fence the lease."""
+    paused_past_lease: bool = False
+    """Whether the job has waited for a migration's outcome for longer than its lease's term."""
+    hosts_known: bool = False
+    """Without a record: whether a shared store has said which nodes belong into `silent`."""
+    order: RollbackOrder | None = None
+    """Without a record: what the user of `recover` declares."""
+
+    @classmethod
+    def of_record(
+        cls, job: ClusterJob, trees: Sequence[TreeRecord], awake: Collection[str], others: Sequence[str] = ()
+    ) -> JobSurvey:
+        """Return the survey of a recorded job, with nothing known yet about its silent nodes.
+
+        :param awake: the nodes that have answered.
+        :param others: nodes on which the job may be although its record does not say so.
+        """
+        answered = set(awake)
+        silent = {node: SilentNode() for node in (*job.nodes, *others) if node not in answered}
+        return cls(JobKind.of(job), len(job.nodes), trees, silent, job)
+
+
+@dataclass(frozen=True, slots=True)
+class JobAssessment:
+    """The state of a job's newest incarnation."""
+
+    incarnation: int = 0
+    survivors: dict[int, TreeRecord] = field(default_factory=dict)
+    """The trees that run. Without a record, also those whose standby has stayed or may yet."""
+    ended: list[TreeRecord] = field(default_factory=list)
+    """The trees that have finished or failed by themselves."""
+    is_over: bool = False
+    lost: list[int] = field(default_factory=list)
+    """The trees that are gone, or on a silent or broken node."""
+    suspects: list[str] = field(default_factory=list)
+    """The silent nodes that must be proven dead before the job is brought back."""
+    proofs: dict[str, Proof] = field(default_factory=dict)
+    order: RollbackOrder | None = None
+    """Not None once a rollback of containers has been ordered, or a standby has stayed."""
+
+    @property
+    def unproven(self) -> list[str]:
+        return [node for node in self.suspects if node not in self.proofs]
+
+    @property
+    def verdict(self) -> JobVerdict:
+        if self.is_over:
+            return JobVerdict.ENDED
+        if self.unproven:
+            return JobVerdict.NEEDS_PROOF
+        if self.lost or self.suspects or self.order is not None:
+            return JobVerdict.LOST
+        return JobVerdict.WHOLE
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the job needs a recovery, now or once there is proof."""
+        return self.verdict in (JobVerdict.NEEDS_PROOF, JobVerdict.LOST)
+
+    @property
+    def exit_codes(self) -> dict[str, int]:
+        """The exit status on each node where the job has failed."""
+        return {tree.node: tree.exit_code for tree in self.ended if tree.exit_code}
+
+
+def assess(survey: JobSurvey) -> JobAssessment:
+    """Return what a job has lost, and which of the nodes that may run it are proven dead."""
+    if survey.kind in _RESTARTED:
+        found = _before_restart(survey)
+    elif survey.record:
+        found = _by_record(survey, survey.record)
+    else:
+        found = _by_containers(survey)
+    declared = (found.order or {}).get("dead", ())
+    suspects = {name: survey.silent[name] for name in found.suspects}
+    suspects |= {
+        name: replace(node, declared_dead=True) for name, node in suspects.items() if name in declared
+    }
+    found = replace(found, proofs=proofs_of(survey.kind, suspects))
+    if _may_fence(survey, found):
+        return replace(found, proofs=dict.fromkeys(found.suspects, Proof.LEASE) | found.proofs)
+    return found
+
+
+def _before_restart(survey: JobSurvey) -> JobAssessment:
+    """New containers replace all trees. So one that still runs forbids it, and any silent node matters."""
+    if running := {tree.tree: tree for tree in survey.trees if tree.runs}:
+        return JobAssessment(survivors=running)
+    return JobAssessment(lost=list(range(survey.size)), suspects=list(survey.silent))
+
+
+def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
+    """Compare a job's record with what its nodes have.
+
+    A lost tree outweighs the failure of others: ranks crash when their peer's node dies.
+    """
+    current = {tree.tree: tree for tree in current_trees(job, survey.trees)}
+    survivors = {number: tree for number, tree in current.items() if tree.runs}
+    ended = [tree for tree in current.values() if tree.state == "ended"]
+    found = JobAssessment(job.incarnation, survivors, ended)
+    # Trees exit with 0 only together, so a silent node has finished too.
+    finished = {tree.exit_code for tree in current.values()} == {0}
+    if job.stopped or job.stop_asked or finished:
+        return replace(found, is_over=True)
+    lost = _gone_or_broken(job, current, survey.broken)
+    if not lost and found.exit_codes:
+        # Trees that a restart or a recovery has killed did not fail: that command has, or was cut off.
+        lost = [number for number, node in enumerate(job.nodes) if node in job.leaving]
+    lost = lost or list(survey.refusing)
+    # Without the silent node, nobody learns the migration's outcome, and the job stays paused.
+    if lost or (survey.migration_undecided and survey.silent):
+        return replace(found, lost=lost, suspects=list(survey.silent))
+    return replace(found, is_over=bool(found.exit_codes) or not survivors)
+
+
+def _gone_or_broken(job: ClusterJob, current: Mapping[int, TreeRecord], broken: Collection[str]) -> list[int]:
+    return [
+        number
+        for number, node in enumerate(job.nodes)
+        if number not in current or current[number].state == "lost" or node in broken
+    ]
+
+
+def _by_containers(survey: JobSurvey) -> JobAssessment:
+    """Assess a job by the containers that it has left, of which there must be one.
+
+    A tree that crashes with its peer keeps its standby. So one whose container has left too has ended by
+    itself, and that ends the job whatever else is lost.
+    """
+    incarnation, current = _newest_containers(survey.trees)
+    order = _merged([*(tree.order for tree in current.values()), survey.order])
+    broken = (order or {}).get("broken", ())
+    survivors: dict[int, TreeRecord] = {}
+    ended: list[TreeRecord] = []
+    lost: list[int] = []
+    for number, tree in current.items():
+        if tree.node in broken:
+            lost.append(number)
+        elif _has_ended_by_itself(tree):
+            ended.append(tree)
+        elif tree.has_container:
+            survivors[number] = tree
+        else:
+            lost.append(number)
+    missing = [number for number in range(survey.size) if number not in current]
+    may_be_starting = not (survey.silent or survey.hosts_known or order is not None)
+    if not may_be_starting:
+        lost += missing
+    # If all trees are accounted for, no silent node has one.
+    suspects = list(survey.silent) if missing else []
+    return JobAssessment(incarnation, survivors, ended, bool(ended), sorted(lost), suspects, order=order)
+
+
+def _newest_containers(trees: Sequence[TreeRecord]) -> tuple[int, dict[int, TreeRecord]]:
+    """Return the newest incarnation of which a container is left, and its trees by number."""
+    held = [tree for tree in trees if tree.has_container]
+    incarnation = max(tree.incarnation for tree in held)
+    # At a first start, each node may have had to skip numbers that it had used.
+    numbers_may_differ = not any(tree.restored_from for tree in held)
+    current = [
+        tree
+        for tree in trees
+        if tree.incarnation >= incarnation or (numbers_may_differ and tree.has_container)
+    ]
+    # Of two records of a tree the last wins, and that must be the one with the container.
+    current.sort(key=lambda tree: (tree.has_container, tree.incarnation))
+    return incarnation, {tree.tree: tree for tree in current}
+
+
+def _has_ended_by_itself(tree: TreeRecord) -> bool:
+    left_unasked = tree.state == "ended" and not tree.standby and tree.order is None
+    return tree.exit_code == 0 or left_unasked
+
+
+def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
+    """Return all that was declared dead or broken, with the last choice of spares and files."""
+    if not (given := [order for order in orders if order is not None]):
+        return None
+    return {
+        "dead": sorted({node for order in given for node in order.get("dead", ())}),
+        "broken": sorted({node for order in given for node in order.get("broken", ())}),
+        "spares": next((order["spares"] for order in reversed(given) if "spares" in order), []),
+        "files": next((order["files"] for order in reversed(given) if "files" in order), ""),
+        "no_replay": max(order.get("no_replay", "") for order in given),
+    }
+
+
+def _may_fence(survey: JobSurvey, found: JobAssessment) -> bool:
+    """Return whether the job's lease may be ended to prove its suspects dead.
+
+    That kills every tree of the job, the healthy ones too. So it is allowed only if all trees have a lease,
+    and the job can't go on anyway.
+    """
+    left = survey.lease_left
+    if not (survey.record and left and Proof.LEASE in ACCEPTED_PROOFS[survey.kind]):
+        return False
+    if len(left) < survey.size:
+        return False
+    nodes = survey.record.nodes
+    unproven = set(found.unproven)
+    certainly_lost = any(left[tree] == 0 or nodes[tree] not in unproven for tree in found.lost)
+    return certainly_lost or survey.paused_past_lease

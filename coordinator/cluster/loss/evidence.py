@@ -1,0 +1,62 @@
+"""Asks the schedulers what they know about silent nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.proofs import ACCEPTED_PROOFS, Proof
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.errors import CwError
+
+
+def marked_off(settings: Settings, nodes: Iterable[str]) -> set[str]:
+    """Return those of these nodes whose state files say that they are off.
+
+    What can't be read is only a warning: it must not cancel the proof for another node, and a lease or the
+    user may still know.
+    """
+    try:
+        marks = Membership.of(settings).marks
+    except CwError as error:
+        warn_once(error.message)
+        return set()
+    off = set()
+    for node in dict.fromkeys(nodes):
+        try:
+            if marks.is_off(node):
+                off.add(node)
+        except CwError as error:
+            warn_once(error.message)
+    return off
+
+
+def ask_kubernetes(
+    survey: JobSurvey, settings: Settings, awake: Sequence[str]
+) -> tuple[JobSurvey, dict[str, str]]:
+    """Return the survey with what Kubernetes says of the nodes that lack proof, if that counts for the job.
+    Also return, for each node that it has not given up, the reason.
+
+    :param awake: nodes that answer. The first shows whether agents are named after their Nodes.
+    """
+    unproven = assess(survey).unproven
+    if not (unproven and awake and Proof.KUBERNETES in ACCEPTED_PROOFS[survey.kind]):
+        return survey, {}
+    # Only pods need its client.
+    from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+    from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
+
+    if not isinstance(store := open_store(settings), KubernetesStore):
+        return survey, {}
+    silent = dict(survey.silent)
+    doubts = {}
+    for node in unproven:
+        if doubt := why_not_dead(store.api, node, awake[0]):
+            doubts[node] = doubt
+        else:
+            silent[node] = replace(silent[node], given_up_by_kubernetes=True)
+    return replace(survey, silent=silent), doubts

@@ -1,0 +1,109 @@
+"""What the nodes report about a job's trees, and how that compares with the job's record. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
+    from cw_snapshot.storage.format.commit import Commit
+
+
+@dataclass(frozen=True, slots=True)
+class TreeRecord:
+    """What a node's agent reports about one tree of a job that runs or ran there."""
+
+    node: str
+    tree: int
+    incarnation: int
+    state: str
+    """The tree's state: `running`, `ended` (with an exit status), or `lost` (gone without one, as after a
+    reboot).
+    """
+    exit_code: int | None = None
+    started: str = ""
+    restored_from: str = ""
+    quiet_for: float | None = None
+    """Seconds since the tree last wrote to its log."""
+    owner: str = ""
+    """This field and the next ones are known only behind a cw-standby; see `topics.ContainerTreeJson`."""
+    standby: str = ""
+    trees: int = 0
+    order: RollbackOrder | None = None
+    own_incarnation: int = 0
+    slurm_job: str = ""
+
+    @property
+    def runs(self) -> bool:
+        return self.state == "running"
+
+    @property
+    def has_container(self) -> bool:
+        return self.runs or bool(self.standby)
+
+    @property
+    def identity(self) -> tuple[str, int, int, str]:
+        return self.node, self.tree, self.incarnation, self.started
+
+
+def _in_place(record: TreeRecord, job: ClusterJob) -> bool:
+    return job.nodes[record.tree : record.tree + 1] == [record.node]
+
+
+def current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
+    """Return those of the nodes' tree records that belong to the job as it is now: they are on the node that
+    the job's record names for that tree, and not of an earlier incarnation.
+    """
+    return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
+
+
+def _restored_since(record: TreeRecord, job: ClusterJob) -> bool:
+    return (
+        bool(record.restored_from) and record.incarnation > job.incarnation and record.started >= job.started
+    )
+
+
+def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
+    """Return whether this machine's record of a job is out of date: the trees that the nodes report (`seen`)
+    show that a command on another machine has since migrated, restored or restarted it.
+    """
+    return any(
+        (one.runs and not _in_place(one, job) and one not in stale_trees(job, [one]))
+        or _restored_since(one, job)
+        for one in seen
+    )
+
+
+def stale_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
+    """Return the trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
+    return [
+        one for one in seen if one.runs and one.incarnation < job.incarnation and one.started < job.started
+    ]
+
+
+def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
+    """Rebuild a job's record from its newest snapshot and the nodes' records.
+
+    A tree that no node reports keeps the node that it had in the snapshot.
+    """
+    recorded = summary_of(newest)["cluster_job"]
+    known = {part.name for part in fields(ClusterJob)}
+    values: Mapping[str, Any] = recorded
+    job = ClusterJob(**{name: value for name, value in values.items() if name in known})
+    taken = newest.created.isoformat(timespec="seconds")
+    later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
+    if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
+        job = replace(
+            job, incarnation=last.incarnation, started=last.started, restored_from=last.restored_from
+        )
+    # A migration leaves a record on its source, so the most recently active one counts.
+    ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
+    # An earlier run under this id has left records too, with any number if another machine started it.
+    own = [one for one in ranked if one.runs or one.started >= recorded["started"]]
+    found = {one.tree: one.node for one in own if one.incarnation >= job.incarnation}
+    return replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[])

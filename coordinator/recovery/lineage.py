@@ -1,0 +1,63 @@
+"""Determines which snapshots a job may be recovered from. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, first_start_of
+from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.format.commit import Commit
+
+
+def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
+    """Return the snapshots that a job may be recovered from, newest first: those taken of its current
+    incarnation, and of the incarnations that it descends from through restores.
+
+    That excludes the snapshots of an earlier job with the same id, and those that were abandoned by restoring
+    an older one.
+    """
+    left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
+    left = [commit for commit in left if kind_of(commit) is EntryKind.SNAPSHOT]
+    found: list[Commit] = []
+    identity, origin = (job.incarnation, job.started), job.restored_from
+    while True:
+        found += [commit for commit in left if _identity(commit) == identity]
+        left = [commit for commit in left if commit.incarnation < identity[0]]
+        if all(commit.snapshot != origin for commit in left):
+            left = [commit for commit in left if _may_precede(commit, origin, job.first_started)]
+        if not (origin and left):
+            return found
+        # If its origin is gone, the newest before it is the best guess.
+        left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
+        identity, origin = _identity(left[0]), _job_field(left[0], "restored_from")
+
+
+def is_later(snapshot: str, commit: Commit) -> bool:
+    """Return whether a snapshot, known only by its id, was taken after the snapshot that `commit`
+    describes.
+    """
+    seen = snapshot in (commit.snapshot, *commit.before)
+    return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
+
+
+def _may_precede(commit: Commit, origin: str, run: str) -> bool:
+    """Return whether the snapshot that `commit` describes may be an ancestor of the snapshot with the id
+    `origin`.
+
+    It must not be newer, and must be of the same job rather than an earlier one with that id: `run` is when
+    the job was first started. A commit lists only the last few snapshots before it, so the timestamps in the
+    snapshot ids are compared too.
+    """
+    later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
+    return not later and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))
+
+
+def _identity(commit: Commit) -> tuple[int, str]:
+    return commit.incarnation, _job_field(commit, "started")
+
+
+def _job_field(commit: Commit, field: Literal["started", "restored_from"]) -> str:
+    return str((summary_of(commit).get("cluster_job") or {}).get(field, ""))

@@ -1,0 +1,150 @@
+"""Gathers what new containers can learn about silent nodes, before they restore or start their job.
+
+`cluster/loss` decides whether that is enough.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
+from cw_snapshot.coordinator.cluster.leases import LeaseStatus
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked_off
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
+from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
+
+_SHOWN = 8
+_SEEN_THERE = "this container has seen the job there, and goes on only once it is marked as fenced"
+
+
+@dataclass(frozen=True, slots=True)
+class RestartProof:
+    """The checks of one attempt to start a job in new containers.
+
+    :param lease: the job's lease, if its end counts as proof of death.
+    """
+
+    caller: StandbyClient
+    cluster: Cluster
+    lease: LeaseStatus | None = None
+
+    def require(
+        self, awake: Collection[str], silence: SilentNodes, pod_hosts: PodHosts | None, seen: Collection[str]
+    ) -> None:
+        """Check that every node but those that are `awake` counts as dead.
+
+        :param seen: the nodes on which this container has seen the job run.
+        :raises NodesMayRunJobError, PodNodeSilentError: one may still run the job.
+        """
+        job = self.caller.job
+        silent = [node for node in self.cluster.nodes if node not in awake]
+        if pod_hosts:
+            # A host counts also if its agent has left the cluster file.
+            silent += [node for node in pod_hosts.nodes if node not in awake]
+            survey = self._survey(JobKind.NEW_PODS, silent, pod_hosts.nodes)
+        elif self.caller.requires_proof:
+            survey = self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, self._possible_hosts(silent))
+        else:
+            survey = self._survey(JobKind.NEW_CONTAINERS, silent, silent)
+
+        # The survey takes silence as given. What lacks proof even so is not worth a probe.
+        survey, doubts = ask_kubernetes(survey, self.caller.settings, [self.caller.node])
+        if unproven := assess(survey).unproven:
+            if pod_hosts:
+                evidence = [f"{node}: {doubts.get(node, 'it does not answer')}" for node in unproven]
+                raise PodNodeSilentError(job=job, evidence=evidence[:_SHOWN])
+            why = "it is silent, and this container goes on only once it is marked as fenced"
+            if self.lease and self.lease.left:
+                why += ", or the job's lease has run out there"
+            raise NodesMayRunJobError(job=job, evidence=[f"{node}: {why}" for node in unproven])
+
+        signs = self._probe(survey.silent)
+        hosts = self._recorded_hosts() if ProbeResult.REFUSES in signs.values() else ()
+        long_silent = silence.long_silent(signs, hosts, time.monotonic())
+        probed = {
+            node: replace(
+                survey.silent[node],
+                long_silent=node in long_silent,
+                reacts=sign is not ProbeResult.NONE,
+                seen_running_the_job=node in seen,
+            )
+            for node, sign in signs.items()
+        }
+        if unproven := assess(replace(survey, silent={**survey.silent, **probed})).unproven:
+            evidence = [
+                f"{node}: {_SEEN_THERE if node in long_silent else signs[node].value}" for node in unproven
+            ]
+            raise NodesMayRunJobError(job=job, evidence=evidence)
+
+    def require_for_spare(self, silent: Sequence[str]) -> None:
+        """Check, after :meth:`require`, that a spare may take a tree of the job from these nodes.
+
+        :raises NodesMayRunJobError: one of them may still run the job.
+        """
+        if not silent:
+            return
+        caller = self.caller
+        hosts = {*self._recorded_hosts(), *caller.standbys.hosts(caller.key)}
+        if unproven := assess(self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, hosts)).unproven:
+            why = "a spare takes its place only once it is marked as fenced"
+            raise NodesMayRunJobError(job=caller.job, evidence=[f"{node}: {why}" for node in unproven])
+
+    def dead_by_silence_alone(self, silent: Sequence[str]) -> list[str]:
+        """Return those of these nodes for which a container with `--require-proof` would still wait."""
+        return assess(self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, silent)).unproven
+
+    def _survey(self, kind: JobKind, silent: Sequence[str], hosts: Iterable[str]) -> JobSurvey:
+        """Return a survey with the marks and the lease, in which all nodes have been silent for long."""
+        off = marked_off(self.caller.settings, silent) if silent else set()
+        may_be_hosts = set(hosts)
+        nodes = {
+            node: SilentNode(
+                marked_off=node in off,
+                lease_over=bool(self.lease and self.lease.has_run_out_on(node, self.cluster)),
+                long_silent=True,
+                may_be_host=node in may_be_hosts,
+            )
+            for node in silent
+        }
+        return JobSurvey(kind, self.caller.request.trees, silent=nodes)
+
+    def _probe(self, silent: Mapping[str, SilentNode]) -> dict[str, ProbeResult]:
+        """Connect to the agent's port of each node whose death is not certain."""
+        probes = {
+            name: partial(probe, self.cluster.nodes[name])
+            for name, node in silent.items()
+            if name in self.cluster.nodes and not (node.marked_off or node.lease_over)
+        }
+        return answers_of(ask_all(probes))
+
+    def _possible_hosts(self, silent: Sequence[str]) -> Sequence[str]:
+        """Only a record in a shared store rules a node out. A snapshot does not: the job may have moved."""
+        caller = self.caller
+        jobs = caller.records.cluster
+        if not (silent and jobs.shared) or caller.alone:
+            return silent
+        hosts = nodes_that_may_run(jobs, jobs.find(caller.job))
+        return silent if jobs.outage(caller.job) else hosts
+
+    def _recorded_hosts(self) -> set[str]:
+        """Return the nodes that the job ran on, according to our record and its newest snapshot."""
+        caller = self.caller
+        known = caller.records.cluster.find(caller.job)
+        hosts = set(known.may_run_on if known else ())
+        repository = open_repository(caller.settings)
+        for ref in repository.list_snapshots(caller.job)[-1:]:
+            with suppress(IntegrityError, SnapshotNotFoundError):
+                hosts.update(tree.node for tree in repository.read_commit(ref).nodes)
+        return hosts
