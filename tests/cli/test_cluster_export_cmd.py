@@ -7,7 +7,7 @@ import shutil
 
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
-from tests.cli.test_cluster_import_cmd import copy_state, steps
+from tests.cli.cluster_import_cmd import copy_state, steps
 from tests.release import RELEASES
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import asdict, replace
 
 import pytest
@@ -13,6 +12,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import (
     OpenMigration,
     unimported_warning,
 )
+from tests.cli.cluster_import_cmd import copy_state, steps
 from tests.release import RELEASES
 
 JOB = ClusterJob("llama", 0, ["n1", "n2"], ["train"], "2026-01-02T03:04:05+00:00")
@@ -23,17 +23,6 @@ def shared(etcd, state, run, monkeypatch):
     """The records in the store that `run` uses."""
     monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(etcd.cluster_file))
     return ClusterJobStore.of(etcd.settings(state))
-
-
-def steps(done):
-    return {(step["kind"], step["name"]): step["action"] for step in done.json["steps"]}
-
-
-def copy_state(release, state):
-    shutil.copytree(release.folder / "state", state, dirs_exist_ok=True)
-    state.chmod(0o700)
-    local = ClusterJobStore(state)
-    return {job: local.find(job) for job in local.names()}
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)

@@ -11,7 +11,7 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.cli.conftest import Run
-from tests.cli.test_help import NAMES
+from tests.cli.help import NAMES
 
 
 def modules_after(*lines: list[str]) -> set[str]:

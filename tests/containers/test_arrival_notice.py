@@ -16,7 +16,7 @@ from tests.engine import eventually
 from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 from tests.lab.faulty import FAULTS
-from tests.root.test_kill_table import stopped
+from tests.root.kill_table import stopped
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import mounts, procfs
+from tests.containers.entering import PAIR, WAITS, counts, into, place, start
 from tests.containers.runtimes import Podman
-from tests.containers.test_entering import PAIR, WAITS, counts, into, place, start
 from tests.engine import COMMAND, Engine, eventually
 
 pytestmark = pytest.mark.root

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.runtimes import lookup
-from tests.containers.test_entering import WAITS, into, start
+from tests.containers.entering import WAITS, into, start
 from tests.daemons import ask, collector
 from tests.engine import Engine
 

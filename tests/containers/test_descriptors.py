@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.runtimes import lookup
+from tests.containers.entering import WAITS, into, start
 from tests.containers.runtimes import Podman
-from tests.containers.test_entering import WAITS, into, start
 from tests.engine import Engine, eventually
 from tests.jobs.descriptors import TAKEN
 from tests.surroundings import CHANGES

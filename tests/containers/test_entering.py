@@ -22,54 +22,20 @@ from cw_snapshot.snapshot.restore.target import ContainerTarget, PlaceholderUnus
 from cw_snapshot.snapshot.runtimes import lookup
 from tests import fake_gpu
 from tests.build import compile_c
-from tests.containers.image import JOBS, OTHER_IMAGE
-from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime, as_user, sandbox
-from tests.engine import COMMAND, COUNTER, Engine, alive, consecutive, eventually, whole_lines
-from tests.root.test_kill_table import DIE, die, sockets_in_repair, zombies
-from tests.root.test_repair import MID_FORK, SPARSE
+from tests.containers.entering import PAIR, WAITS, counts, into, place, save, start, taking
+from tests.containers.image import OTHER_IMAGE
+from tests.containers.runtimes import Box, Bubblewrap, Podman, as_user, sandbox
+from tests.engine import COMMAND, COUNTER, Engine, alive, eventually, whole_lines
+from tests.root.kill_table import DIE, die, sockets_in_repair, zombies
+from tests.root.repair import MID_FORK, SPARSE
 
 pytestmark = pytest.mark.root
 
-PAIR = ["python3", "-B", "/jobs/pair.py"]
-WAITS = ["sleep", "infinity"]
 RIGHTS = ("Uid", "Gid", "Groups", "CapPrm", "CapEff", "CapBnd", "NoNewPrivs", "Seccomp", "Seccomp_filters")
-
-
-def start(runtime: Runtime, command: list[str], *volumes: str, **options: Any) -> Box:
-    return runtime.run(command, volumes=[JOBS, *volumes], **options)
-
-
-def counts(box: Box) -> list[str]:
-    """All its lines, once there are more than now."""
-    before = box.logs().count("\n")
-    eventually("it counts on", lambda: box.logs().count("\n") > before + 2 or not box.running())
-    lines = whole_lines(box.logs())
-    assert box.running() and all(map(str.isdigit, lines)) and consecutive(lines), lines
-    return lines
-
-
-def taking(box: Box) -> list[str]:
-    counts(box)
-    return ["take", "--pid", str(lookup.job_root(lookup.of_pid(box.pid))), "job"]
-
-
-def into(box: Box) -> list[str]:
-    return ["restore", "latest:job", "--into", str(box.pid)]
-
-
-def save(engine: Engine, box: Box) -> None:
-    engine.ok(*taking(box))
-    counts(box)
-    box.remove()
 
 
 def rights(pid: int) -> dict[str, str]:
     return {name: value for name, value in procfs.status(pid).items() if name in RIGHTS}
-
-
-def place(pid: int) -> list[object]:
-    spaces = [procfs.namespace(pid, kind) for kind in ("net", "uts", "ipc", "cgroup")]
-    return [*spaces, Path(f"/proc/{pid}/cgroup").read_text(), Path(f"/proc/{pid}/root").stat()[1:3]]
 
 
 def masks(pid: int) -> dict[str, object]:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.containers.entering import WAITS, counts, into, save, start, taking
 from tests.containers.runtimes import Box, Bubblewrap, Podman
-from tests.containers.test_entering import WAITS, counts, into, save, start, taking
 from tests.engine import Engine
 
 pytestmark = pytest.mark.root

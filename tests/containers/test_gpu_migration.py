@@ -9,36 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.lab import namespaces
 from tests import fake_gpu, real_nccl
+from tests.containers.gpu_migration import WAIT, Sums, make, waiting
+from tests.containers.gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
 from tests.containers.runtimes import Box
-from tests.containers.test_gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
-from tests.engine import eventually, losses
+from tests.engine import losses
 from tests.lab.cluster import by_step
 from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
-
-WAIT = ("--stay", "--wait", "10m")
-
-
-class Sums(Training):
-    """The C job with exact sums in torch's place. It starts in a second, and so suits debugging."""
-
-    def rank_command(self, rank: int) -> tuple[list[str], list[str], dict[str, str]]:
-        if not (folder := self.engine.folder / "nccl").exists():
-            real_nccl.build(folder)
-            folder.chmod(0o755)
-        command = ["sh", "-c", f"exec /nccl/nccl_job 1f1b /out 2 {rank} 1 >>/out/losses.{rank}"]
-        return command, [f"{folder}:/nccl:ro"], dict(real_nccl.VARIABLES)
-
-
-def waiting(job: Training, rank: int, node: str, gpu: int) -> Box:
-    box, cluster = job.container(rank, node, gpu, *WAIT), Cluster.load(job.lab.cluster_file)
-    eventually("it waits", lambda: waiting_standbys("train", cluster, [node]), pause=0.2)
-    return box
 
 
 def migrate(job: Training, rank: int, source: str, node: str, gpu: int, *, first: str) -> None:
@@ -93,12 +73,6 @@ def tour(job: Training) -> None:
     while len(by_step(job.out)[0]) <= reached + EPOCH_STEPS:
         job.wait_steps(1)
     assert neighbour.running()
-
-
-def make(kind: type[Training], engine, lab_maker, podman, variables: dict[str, str]) -> Training:
-    gpus = fake_gpu.Machine(engine.folder / "gpus", 5)
-    engine.environment |= gpus.environment
-    return kind(engine, lab_maker(nodes=4, nics=1), podman, gpus, variables)
 
 
 def test_torch(engine, make_lab, podman, cuda_torch) -> None:  # noqa: F811

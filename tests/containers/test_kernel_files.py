@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.engine import eventually
-from tests.root.test_kernel_files import HOLDER, assert_own_files
+from tests.root.kernel_files import HOLDER, assert_own_files
 
 pytestmark = pytest.mark.root
 V1 = Path("/sys/fs/cgroup/memory").exists()

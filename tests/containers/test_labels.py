@@ -22,8 +22,8 @@ from cw_snapshot.snapshot.preflight.machine import machine_checks
 from cw_snapshot.snapshot.preflight.start import start_checks as start_rules
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
+from tests.containers.entering import WAITS, counts, into, save, start
 from tests.containers.runtimes import Box, Podman
-from tests.containers.test_entering import WAITS, counts, into, save, start
 from tests.engine import COMMAND, COUNTER, Engine
 
 pytestmark = pytest.mark.root

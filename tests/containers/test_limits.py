@@ -10,8 +10,8 @@ import pytest
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
+from tests.containers.entering import WAITS, counts, into, save, start
 from tests.containers.runtimes import Podman
-from tests.containers.test_entering import WAITS, counts, into, save, start
 from tests.engine import COUNTER, Engine
 from tests.groups import oom_kills
 

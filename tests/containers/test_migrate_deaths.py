@@ -22,7 +22,7 @@ from tests.engine import eventually, losses
 from tests.lab.cluster import EXCHANGE, is_spawner
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 from tests.lab.faulty import FAULTS
-from tests.root.test_kill_table import stopped
+from tests.root.kill_table import stopped
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.containers.entering import counts, start
 from tests.containers.runtimes import Podman
-from tests.containers.test_entering import counts, start
 from tests.engine import COUNTER, Engine
 
 pytestmark = pytest.mark.root

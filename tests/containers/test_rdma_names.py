@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests import fake_gpu
+from tests.containers.rdma_names import FILE
 from tests.containers.runtimes import Box, Podman
 from tests.engine import Engine, eventually, whole_lines
-from tests.snapshot.test_gpu_rdma import lay_out_class
+from tests.snapshot.gpu_rdma import lay_out_class
 
 pytestmark = pytest.mark.root
-
-FILE = "/dev/infiniband/uverbs3"
 
 
 def test_other_names_are_refused_by_the_plan(engine: Engine, podman: Podman, tmp_path: Path) -> None:

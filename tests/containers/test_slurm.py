@@ -15,7 +15,7 @@ from tests.containers.rootless import USER, front
 from tests.containers.runtimes import Runtime
 from tests.containers.standbys import COUNT, Agent
 from tests.engine import Engine, alive, consecutive, eventually
-from tests.lab.test_slurm import JOB, PAGE, numbers, start_now, wait_numbers
+from tests.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
 from tests.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]

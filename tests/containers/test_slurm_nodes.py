@@ -25,8 +25,8 @@ from tests.containers.runtimes import Runtime
 from tests.engine import alive, eventually, losses
 from tests.lab.cluster import EXCHANGE, TRAINING
 from tests.lab.conftest import make_lab, undisturbed, undisturbed_training  # noqa: F401
-from tests.lab.test_healing import Runner
-from tests.lab.test_slurm import PAGE, start_now
+from tests.lab.healing import Runner
+from tests.lab.slurm import PAGE, start_now
 from tests.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -7,45 +7,14 @@ import signal
 
 import pytest
 
-from tests.containers.image import JOBS
-from tests.containers.pods import NOTICE, Pods
+from tests.containers.pods import NOTICE
+from tests.containers.standby_nodes import pods
 from tests.containers.standbys import COUNT, counts
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 
+__all__ = ["pods"]  # fixtures
+
 pytestmark = [pytest.mark.root, pytest.mark.lab]
-
-
-class Exchange(Pods):
-    def start(self, *nodes: str) -> list:
-        networks, boxes = [self.network() for _ in nodes], []
-        command = [
-            "python3",
-            "/jobs/exchange.py",
-            *EXCHANGE[1:],
-            "--out",
-            "/out",
-            "--slow-while",
-            "/out/slow",
-        ]
-        for rank, node in enumerate(nodes):
-            env = {
-                "RANK": rank,
-                "NODE_RANK": rank,
-                "WORLD_SIZE": 2,
-                "MASTER_ADDR": networks[0][1],
-                "MASTER_PORT": 2000,
-            }
-            how = {"volumes": [JOBS, f"{self.out}:/out"], "network": networks[rank][0], "env": env}
-            boxes.append(
-                self.agents[node].run(self.podman, "train", command, "--nnodes", "2", *NOTICE, **how)
-            )
-        return boxes
-
-
-@pytest.fixture
-def pods(engine, make_lab, podman):  # noqa: F811
-    return Exchange(engine, make_lab(nodes=2, nics=1), podman, EXCHANGE)
 
 
 @pytest.mark.slow  # takes over a minute

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests import fake_gpu
+from tests.containers.standby_nodes import pods  # noqa: F401
 from tests.containers.standbys import COUNT, Agent, counts, numbers
-from tests.containers.test_standby_nodes import make_lab, pods  # noqa: F401
+from tests.lab.conftest import make_lab  # noqa: F401
 
 pytestmark = pytest.mark.root
 

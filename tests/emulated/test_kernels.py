@@ -9,20 +9,10 @@ import pytest
 from tests.emulated import machine
 from tests.emulated.conftest import HERE, Files
 from tests.emulated.debian import KERNELS
+from tests.emulated.kernels import MODULES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
-MODULES = (
-    "nf_tables",
-    "unix_diag",
-    "tcp_diag",
-    "udp_diag",
-    "raw_diag",
-    "netlink_diag",
-    "af_packet_diag",
-    "veth",
-    "tun",
-)
 
 WITH_SVE = """
 /opt/cw-snapshot/libexec/python3 /kill_criu.py $(pidof job | xargs -n 1 | sort -n | head -n 1)

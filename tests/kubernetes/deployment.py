@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from tests.coordinator.policy.test_health_issues import build_nvml
+from tests.coordinator.policy.health_issues import build_nvml
 from tests.engine import whole_lines
 from tests.kubernetes import images
 from tests.kubernetes.cluster import NODES, Kubernetes, until

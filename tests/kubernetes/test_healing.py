@@ -29,7 +29,7 @@ from tests.kubernetes.deployment import (
     sensors,
     wait_for_agents,
 )
-from tests.kubernetes.test_pods import APART, NewTenant, node_of, undisturbed
+from tests.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
 RIGHTS = DEPLOY / "healing/rbac.yaml"

@@ -5,13 +5,8 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +19,6 @@ from cw_snapshot.snapshot.kernel import procfs
 from tests.kubernetes import images
 from tests.kubernetes.cluster import Kubernetes, until
 from tests.kubernetes.deployment import (
-    STEPS,
     Tenant,
     deploy,
     host_folders,
@@ -33,22 +27,9 @@ from tests.kubernetes.deployment import (
     on_node,
     wait_for_agents,
 )
+from tests.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
-NewTenant = Callable[[str], Tenant]
-_PEERS = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"team": "nlp"}}}
-APART = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [_PEERS]}}
-
-
-@cache
-def undisturbed(ranks: int) -> dict[str, list[str]]:
-    with tempfile.TemporaryDirectory() as out:
-        rank = f"{sys.executable} tests/jobs/exchange.py --out {out} --steps {STEPS}"
-        script = f"ip link set lo up; export WORLD_SIZE={ranks} MASTER_ADDR=127.0.0.1 MASTER_PORT=29500; "
-        script += "".join(f"RANK={number} {rank} & " for number in range(ranks)) + "wait"
-        subprocess.run(["unshare", "--net", "sh", "-c", script], cwd=images.CHECKOUT, check=True)
-        assert len(losses(Path(out))["losses.0"]) > STEPS
-        return losses(Path(out))
 
 
 def assert_continued(team: Tenant, ranks: int = 1) -> None:
@@ -60,10 +41,6 @@ def exit_codes(team: Tenant) -> list[int]:
     return [
         p["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"] for p in team.pods("Failed")
     ]
-
-
-def node_of(pod: Any) -> str:
-    return str(pod["spec"]["nodeName"])
 
 
 def kill(pids: list[int]) -> None:

@@ -22,7 +22,7 @@ from tests.lab.cluster import EXCHANGE, Cluster, is_spawner
 from tests.lab.conftest import MakeLab
 from tests.lab.faults import COMMANDS
 from tests.prefork import forked
-from tests.root.test_kill_table import sockets_in_repair, stopped
+from tests.root.kill_table import sockets_in_repair, stopped
 
 FAULTS = Path(__file__).with_name("faults.py")
 NODE = "n2"

@@ -26,12 +26,12 @@ from cw_snapshot.coordinator.protocol.transport import PhaseAnswer, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
-from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker
 from tests.engine import eventually
+from tests.lab.agents import refused
 from tests.lab.conftest import MakeLab
 
 pytestmark = [pytest.mark.lab]
@@ -45,16 +45,6 @@ def identity(lab: Lab, name: str, authority: Lab | None = None) -> TlsIdentity:
 
 def client(lab: Lab, node: str, who: TlsIdentity) -> AgentClient:
     return AgentClient(node, f"{lab.node(node).address}:{agents.PORT}", who.client())
-
-
-def refused(agent: AgentClient, begin: wire.Begin) -> CwError:
-    """Why a node takes no part in an operation."""
-    links = AgentTransport({"n1": agent}, {"n1": begin}, LocalBroker(ChunkIndex(())))
-    arrived = links.inbox.get(timeout=30)
-    links.close()
-    assert isinstance(arrived.what, PhaseAnswer | StreamEnded)
-    assert arrived.what.error is not None
-    return arrived.what.error
 
 
 def test_the_coordinator_is_answered(make_lab: MakeLab) -> None:

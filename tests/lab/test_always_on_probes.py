@@ -14,7 +14,7 @@ from cw_snapshot.lab.labs import Lab
 from tests.engine import Engine, eventually
 from tests.lab.cluster import TRAINING, Cluster
 from tests.lab.runners import Runners
-from tests.lab.test_slow_ranks import ONE_RANK, PROFILED
+from tests.lab.slow_ranks import ONE_RANK, PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 ALWAYS = ("network", "probe", "--always", "--nics", "eth")

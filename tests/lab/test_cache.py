@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import sys
 from datetime import timedelta
-from typing import Any
 
 import pytest
 
@@ -13,41 +12,22 @@ from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.config.settings import load_settings
 from tests.engine import Engine
+from tests.lab.cache import ONE_EACH, read_from, roll_back
 from tests.lab.caches import (
     cache_of,
     cached_cluster,
-    restore_newest,
     slow_store,
     store_away,
     take_until_recoverable,
 )
-from tests.lab.cluster import Cluster, by_step
+from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
-ONE_EACH = ("--nproc-per-node", "1")
 _MANY_PACKS = """import os, runpy, sys
 ballast, _ = os.urandom(150 << 20), sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")"""
-
-
-def roll_back(cluster: Cluster, *nodes: str) -> Any:
-    """Restore the newest snapshot that these nodes and the store have. The steps must repeat exactly."""
-    cluster.kill()
-    before = by_step(cluster.out)
-    report = restore_newest(cluster.engine, *nodes)
-    cluster.wait_steps(3)
-    for rank, steps in by_step(cluster.out).items():
-        assert all(before[rank].get(step, value) == value for step, value in steps.items())
-    return report
-
-
-def read_from(report: Any) -> dict[str, set[str]]:
-    return {
-        node: {source for source, size in facts["source_bytes"].items() if size}
-        for node, facts in report["node_facts"].items()
-    }
 
 
 def offered(cluster: Cluster, *alive: str) -> tuple[list[tuple[str, str]], str]:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
-from tests.lab.test_healing import Runner
+from tests.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

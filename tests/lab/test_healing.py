@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -14,83 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.lab import namespaces, network
 from tests.build import JOBS
-from tests.coordinator.policy.test_health_issues import build_nvml
+from tests.coordinator.policy.health_issues import build_nvml
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.test_slow_ranks import PROFILED
+from tests.lab.healing import ONE_RANK, Runner
+from tests.lab.slow_ranks import PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 PATIENT = ("--max-pause", "60s")
-ONE_RANK = ("--nproc-per-node", "1")
-
-POLICY = """\
-version: 1
-policies:
-  - name: p
-    selector: {job_id: train}
-    schedule: {every: 1d}
-    triggers: [on_signal]
-    max_pause: 60s
-"""
-
-
-class Runner:
-    selects, schedule = "train", "every: 1d"
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.engine = cluster.engine
-        self.file, self.log, self.metrics = (self.engine.folder / n for n in ("p.yaml", "p.log", "p.prom"))
-        self.process: subprocess.Popen[bytes] | None = None
-
-    def start(self, *fields: str) -> None:
-        policy = POLICY.replace("job_id: train", f"job_id: {self.selects}").replace(
-            "every: 1d", self.schedule
-        )
-        self.file.write_text(policy + "".join(f"    {field}\n" for field in fields))
-        self.file.chmod(0o600)
-        with self.log.open("w") as log:
-            words = ("policy", "run", self.file, "--metrics-file", self.metrics)
-            self.process = self.engine.start(*words, stderr=log)
-
-    def says(self, text: str, where: Path | None = None) -> None:
-        path = where or self.log
-        eventually(text, lambda: path.exists() and text in path.read_text(), 120, 0.1)
-
-    def stop(self) -> None:
-        if process := self.process:
-            self.process = None
-            process.terminate()
-            try:
-                assert process.wait(90) == 0
-            finally:
-                process.kill()
-                print(self.log.read_text())
-            assert not any(word in self.log.read_text() for word in ("Traceback", "(internal)"))
-
-    def kill(self) -> None:
-        """With its commands."""
-        assert self.process is not None
-        process, self.process = self.process, None
-        commands = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-        process.kill()
-        for pid in commands:
-            with suppress(ProcessLookupError):
-                os.killpg(int(pid), signal.SIGKILL)
-        process.wait()
-
-    @property
-    def job(self) -> ClusterJob:
-        job = self.engine.store.cluster.find("train")
-        assert job is not None
-        return job
-
-    @property
-    def nodes(self) -> list[str]:
-        return self.job.nodes
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from ipaddress import IPv4Interface
 from pathlib import Path
@@ -14,11 +13,10 @@ import pytest
 from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
 from cw_snapshot.lab import namespaces, network
-from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
-from cw_snapshot.snapshot.native import net_plugin
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
+from tests.lab.links import links, talk
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -148,23 +146,6 @@ def test_hosts_with_other_addresses(program: Path, make_lab: MakeLab, tmp_path: 
     finally:
         for end in ends:
             end.kill()
-
-
-def talk(engine: Engine, lab: Lab, program: Path, options: str) -> Path:
-    """Start a job on n1 and n2 whose ranks speak by the plugin. Returns what the sender's `feed` reads."""
-    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
-    food = engine.folder / "food"
-    os.mkfifo(food)
-    choose = f"role=receive; [ $NODE_RANK = 0 ] || {{ role=send; exec 0<>{food}; }}"
-    start = f"exec {program} {net_plugin()} $role {engine.folder} {options}"
-    engine.ok("run", "--job-id", "talk", "--nodes", "n1,n2", "--", "sh", "-c", f"{choose}; {start}")
-    return food
-
-
-def links(engine: Engine) -> list[dict[str, Any]]:
-    """Of the job: one for each NIC of each rank."""
-    found: list[dict[str, Any]] = engine.ok("links", "talk", "--json").json["links"]
-    return found
 
 
 def test_links_of_a_job_on_two_nodes(program: Path, engine: Engine, make_lab: MakeLab) -> None:

@@ -10,20 +10,14 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.engine import losses
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.conftest import undisturbed_losses
-from tests.lab.test_traffic import Talk
+from tests.lab.migrate import RANKS, assert_no_step_twice
+from tests.lab.traffic import Talk
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(600)]
 
 TORCHRUN = (Path(sys.prefix) / "bin" / "torchrun", "--nproc-per-node", "1")
-RANKS = ("--nproc-per-node", "1")
-
-
-def assert_no_step_twice(cluster):
-    for lines in losses(cluster.out).values():
-        assert len(lines) == len(set(lines))
 
 
 def tour(training):

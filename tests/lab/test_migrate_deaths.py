@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.protocol.barrier import MIGRATION
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import eventually
 from tests.lab.faulty import Faulty
-from tests.lab.test_migrate import RANKS, assert_no_step_twice
-from tests.root.test_kill_table import stopped
+from tests.lab.migrate import RANKS, assert_no_step_twice
+from tests.root.kill_table import stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -6,9 +6,7 @@ import json
 import os
 import signal
 import threading
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,51 +14,15 @@ from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
 from cw_snapshot.lab import agents
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from tests import real_nccl
-from tests.engine import Engine
-from tests.fake_gpu import GPU, OTHER_GPU
-from tests.fake_nccl.harness import JOB, NcclJob, nccl_job, slow
-from tests.lab.conftest import MakeLab
+from tests.fake_gpu import OTHER_GPU
+from tests.fake_nccl.harness import NcclJob, slow
 from tests.lab.faulty import Faulty
+from tests.lab.migrate_gpu import gpu_memory, job, move, nodes, words
+
+__all__ = ["job", "nodes"]  # fixtures
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 PHASES = [phase.value for phase in GPU_MIGRATION]
-
-
-@pytest.fixture
-def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
-    with nccl_job(engine, monkeypatch) as made:
-        yield made
-
-
-@pytest.fixture
-def nodes(job: NcclJob, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> Faulty:
-    fakes = job.engine.folder / "fakes"
-    (fakes / "gpus.n3").write_text(f"{OTHER_GPU}={1 << 30}")
-    (fakes / "nvidia-smi").write_text(
-        f"#!/bin/sh\ncase $(uname -n) in *n3) u={OTHER_GPU};; *) u={GPU};; esac\n"
-        "echo $u, Fake 1, 1024, 0, 1024, Disabled\n"
-    )
-    made = Faulty(job.engine, make_lab, monkeypatch, nodes=3)
-    job.logs = made.lab.folder / "nodes"
-    return made
-
-
-def words(source: str, destination: str) -> tuple[str, ...]:
-    return ("migrate", JOB, "--gpu", "--from", source, "--to", destination, "--json")
-
-
-def gpu_memory(job: NcclJob, rank: int) -> list[str]:
-    """The stand-in makes a new memfd whenever a process gets its memory back."""
-    lines = Path(f"/proc/{job.rank(rank)}/maps").read_text().splitlines()
-    return [line.split()[4] for line in lines if "memfd:gpu" in line]
-
-
-def move(job: NcclJob, source: str, destination: str, staying: int) -> Any:
-    before = gpu_memory(job, staying)
-    report = job.engine.ok(*words(source, destination)).json
-    job.trains()
-    assert before and gpu_memory(job, staying) == before
-    return report
 
 
 @pytest.mark.usefixtures("nodes")

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.fake_nccl.harness import JOB, NcclJob
-from tests.lab.test_migrate_gpu import job, move, nodes  # noqa: F401 - fixtures
+from tests.lab.migrate_gpu import job, move, nodes  # noqa: F401
 from tests.monitors import programs
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]

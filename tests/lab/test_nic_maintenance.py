@@ -12,7 +12,7 @@ from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.lab.test_links import links, talk
+from tests.lab.links import links, talk
 from tests.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]

@@ -14,7 +14,7 @@ from cw_snapshot.lab import agents
 from tests.engine import Engine, eventually
 from tests.lab.conftest import Losses, MakeLab
 from tests.lab.faulty import NODE, Faulty
-from tests.root.test_kill_table import sockets_in_repair, stopped
+from tests.root.kill_table import sockets_in_repair, stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.browser import chromium
 from tests.engine import eventually
-from tests.lab.test_healing import Runner
+from tests.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -10,8 +10,8 @@ import pytest
 
 from cw_snapshot.lab import agents
 from tests.lab.cluster import Cluster
-from tests.lab.test_recover import PATIENT, places
-from tests.lab.test_recover_mishaps import recover, taken
+from tests.lab.recover import PATIENT, places
+from tests.lab.recover_mishaps import recover, taken
 from tests.patching import mapped, patch_script
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]

@@ -24,8 +24,8 @@ from tests.coordinator.policy.ward import Ward
 from tests.engine import Engine, eventually
 from tests.fake_nccl.harness import NcclJob
 from tests.lab.conftest import MakeLab
-from tests.lab.test_links import links
-from tests.lab.test_nccl_rdma import RdmaNodes, job  # noqa: F401
+from tests.lab.links import links
+from tests.lab.nccl_rdma import RdmaNodes, job  # noqa: F401
 from tests.nccl_net_c.ranks import Cluster, Connection
 from tests.rdma_fabric import Fabric
 

@@ -16,11 +16,11 @@ from tests.engine import COMMAND, eventually, losses, steps, warnings_in
 from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
 from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.faulty import Faulty
+from tests.lab.recover import PATIENT, has_tree, places
 from tests.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
-PATIENT = ("--max-pause", "60s")
 ONE_RANK = ("--nproc-per-node", "1")
 
 
@@ -40,14 +40,6 @@ def recover(cluster: Cluster, *options):
     report = cluster.engine.ok("recover", "train", "--wait", "100s", "--json", *options).json
     cluster.wait_steps(2)
     return report
-
-
-def places(report) -> list[str]:
-    return [tree["to"] for tree in report["trees"]]
-
-
-def has_tree(cluster: Cluster, node: str) -> bool:
-    return "cw-init" in namespaces.processes([cluster.lab.node(node).namespace]).values()
 
 
 def test_one_death_after_another(engine, make_lab, undisturbed):

@@ -17,18 +17,10 @@ from tests.engine import COMMAND, eventually
 from tests.lab.caches import cache_of, cached_cluster, slow_store
 from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.faulty import FAULTS, Faulty
-from tests.lab.test_recover import PATIENT, has_tree, places
+from tests.lab.recover import PATIENT, has_tree, places
+from tests.lab.recover_mishaps import recover, taken
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
-
-
-def taken(cluster: Cluster, *run: str, script: str = "exec sleep 1000") -> str:
-    cluster.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *run, "--", "sh", "-c", script)
-    return cluster.take(*PATIENT)["snapshot"]
-
-
-def recover(cluster: Cluster, *options: str, **how):
-    return cluster.engine.ok("recover", "train", "--json", *options, **how).json
 
 
 def test_the_allocation_ends_during_the_recovery(engine, make_lab, monkeypatch):

@@ -13,7 +13,7 @@ import pytest
 
 from tests.engine import COMMAND, eventually
 from tests.lab.cluster import TRAINING, Cluster
-from tests.lab.test_healing import Runner
+from tests.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

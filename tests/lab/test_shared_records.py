@@ -20,14 +20,14 @@ from cw_snapshot.coordinator.protocol.barrier import MIGRATION, RESTORE, Phase
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import COMMAND, Done, eventually
-from tests.lab import test_healing
+from tests.lab import healing
 from tests.lab.cluster import Cluster
 from tests.lab.faults import stop_wholly
 from tests.lab.faulty import FAULTS
-from tests.lab.test_migrate import RANKS, assert_no_step_twice
-from tests.lab.test_recover import PATIENT, places
+from tests.lab.migrate import RANKS, assert_no_step_twice
+from tests.lab.recover import PATIENT, places
 from tests.prefork import forked
-from tests.root.test_kill_table import stopped
+from tests.root.kill_table import stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 SLEEP = ("--", "sh", "-c", "echo started; exec sleep 1000")
@@ -327,13 +327,13 @@ def test_a_take_does_not_wait_for_the_store_before_its_commit(machines):
 @pytest.mark.parametrize("terms", [1.2, slow(5)])
 def test_a_leased_job_outlasts_an_outage(machines, terms, monkeypatch):
     a, b, c = machines
-    term, runner = 12, test_healing.Runner(a)
+    term, runner = 12, healing.Runner(a)
     a.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--lease", f"{term}s", *SLEEP)
     assert listed(b) == ("running", ["n1", "n2"])
     before = trees(a)
     try:
         if terms == 5:
-            monkeypatch.setattr(test_healing, "POLICY", test_healing.POLICY.replace("1d", "15s"))
+            monkeypatch.setattr(healing, "POLICY", healing.POLICY.replace("1d", "15s"))
             runner.start()
             eventually("the policy takes", a.engine.snapshots)
         a.lab.etcd.kill()

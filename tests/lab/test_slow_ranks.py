@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,15 +18,13 @@ from cw_snapshot.coordinator.diagnostics.links.stragglers import StragglerMonito
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.snapshot.native import profiler_plugin
 from tests.build import JOBS
 from tests.engine import Engine, eventually
 from tests.lab.cluster import TRAINING, Cluster
 from tests.lab.conftest import MakeLab
+from tests.lab.slow_ranks import ONE_RANK, PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
-ONE_RANK = ("--nproc-per-node", "1")
-PROFILED = ("env", f"NCCL_PROFILER_PLUGIN={profiler_plugin()}", sys.executable, "-u")
 
 
 def on(lab: Lab, node: str, command: str) -> str:

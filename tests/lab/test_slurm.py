@@ -19,26 +19,16 @@ import pytest
 from cw_snapshot.lab import namespaces
 from tests.engine import COMMAND, Engine, consecutive, eventually
 from tests.lab.conftest import MakeLab
+from tests.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
 from tests.slurm import Slurm
 from tests.users import Users, becoming
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 DIE = Path(__file__).parent.parent / "die.py"
-PAGE = Path(__file__).parents[2] / "docs/guides/slurm.md"
 NOTICE = "--signal=B:USR1@120"
 SEVERAL = next(re.finditer(r"--nodes .*\)\"", PAGE.read_text()))[0]
 """What docs/guides/slurm.md adds for several nodes."""
-JOB = """
-import itertools, os, signal, sys, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
-for n in itertools.count():
-    print(n, flush=True)
-    time.sleep(0.02)
-    if os.path.exists(sys.argv[1]):
-        sys.exit(7)
-"""
-"""Counts, is deaf to SIGTERM, and ends with status 7 as soon as there is a file."""
 
 MakeSlurm = Callable[..., Slurm]
 
@@ -78,26 +68,6 @@ def submit(
     job = slurm.submit(script, *words, environment=engine.environment)
     wait_numbers(slurm, job, 3, "n1" if "--nodes" in options else "")
     return job, end
-
-
-def numbers(output: str, node: str = "") -> list[str]:
-    """What the job has printed, in the output of its batch script."""
-    return re.findall(rf"^{node} \| (\d+)$" if node else r"^\d+$", output, re.MULTILINE)
-
-
-def wait_numbers(slurm: Slurm, job: int, more: int, node: str = "") -> None:
-    before = len(numbers(slurm.output(job), node))
-    try:
-        eventually("more lines", lambda: len(numbers(slurm.output(job), node)) >= before + more)
-    except AssertionError as error:
-        raise AssertionError(f"{error}\n{slurm.facts(job)}\n{slurm.output(job)}") from error
-
-
-def start_now(slurm: Slurm, job: int) -> None:
-    """Slurm lets a job wait for two minutes when it is queued again. slurmd refuses one that starts in the
-    second in which its earlier run was ended (Job credential revoked)."""
-    slurm.wait_state(job, "PENDING")
-    slurm.run("scontrol", "update", f"JobId={job}", "StartTime=now+2")
 
 
 @pytest.mark.parametrize("proctrack", ["linuxproc", "pgid", "cgroup"])

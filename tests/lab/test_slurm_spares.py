@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from tests.engine import COMMAND, eventually
 from tests.lab.cluster import Cluster
-from tests.root.test_kill_table import stopped
+from tests.root.kill_table import stopped
 from tests.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]

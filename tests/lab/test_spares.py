@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.lab import namespaces
 from tests.lab.cluster import Cluster
 from tests.lab.conftest import machines_of
-from tests.lab.test_recover import PATIENT
+from tests.lab.recover import PATIENT
 from tests.prefork import forked
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.gpu import monitors
 from tests import fake_gpu, fake_nccl
 from tests.engine import Engine, eventually
 from tests.monitors import programs
-from tests.root.test_kill_table import die
+from tests.root.kill_table import die
 
 pytestmark = pytest.mark.root
 

@@ -20,7 +20,7 @@ from examples.cwsnap_profiler import Profiler
 from tests.build import compile_cc
 from tests.engine import eventually
 from tests.nccl_net_c.conftest import Pair
-from tests.nccl_net_c.test_traffic import HERE, MEMORY, RACES, SOURCES
+from tests.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
 
 MS = 1_000_000
 

@@ -14,9 +14,9 @@ from cw_snapshot.snapshot.native import net_plugin
 from tests.build import compile_cc
 from tests.engine import eventually
 from tests.nccl_net_c.ranks import Cluster
+from tests.nccl_net_c.rdma import overtaken_grant
 from tests.nccl_net_c.rdma_faults import KINDS, RECEIVER, TrafficEndedError, storm, stream
-from tests.nccl_net_c.test_rdma import overtaken_grant
-from tests.nccl_net_c.test_traffic import HERE, SOURCES
+from tests.nccl_net_c.traffic import HERE, SOURCES
 from tests.rdma_fabric import Fabric
 from tests.shared import shared
 

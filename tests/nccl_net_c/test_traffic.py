@@ -15,12 +15,8 @@ from tests.build import compile_cc
 from tests.engine import eventually
 from tests.nccl_net_c.garbler import ONE_LANE, SWITCH, Garbler
 from tests.nccl_net_c.rdma_faults import TrafficEndedError, storm, stream
+from tests.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
 from tests.shared import shared
-
-HERE = Path(__file__).parent
-SOURCES = HERE.parents[1] / "native/nccl_net"
-MEMORY = ("-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
-RACES = ("-O1", "-fsanitize=thread")
 
 
 def build(folder: Path, *options: str) -> Path:

@@ -14,7 +14,7 @@ from tests.engine import Engine, eventually
 from tests.lab.caches import restore_newest, store_away
 from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
-from tests.release.test_upgrade import COUNTER, assert_counts_on, restart_agent
+from tests.release.upgrade import COUNTER, assert_counts_on, restart_agent
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 

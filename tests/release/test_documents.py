@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
 
 from tests.engine import Engine
 from tests.release import RELEASES, Release, scenario
+from tests.release.documents import leaves
 from tests.release.installation import TODAY, Command
 
 pytestmark = pytest.mark.root
@@ -31,14 +32,6 @@ def run_and_compare(cw: Command, scenarios: Mapping[str, Callable[[Command], Any
                 lost += [f"{release}, {name}, {step}: {fact}" for fact in facts if fact not in today]
     assert not lost, "\n".join(lost)
     return documents
-
-
-def leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    if isinstance(value, dict | list):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from leaves(inner, f"{path}.{key}")
-    else:
-        yield path, value
 
 
 def test_documents_of_a_local_job(cw: Command) -> None:

@@ -11,7 +11,7 @@ from cw_snapshot.lab import network
 from tests.engine import Engine
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
 from tests.release.installation import Command, Installation, build_release
-from tests.release.test_upgrade import restart_agent
+from tests.release.upgrade import restart_agent
 from tests.shared import shared
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]

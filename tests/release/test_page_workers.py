@@ -8,7 +8,7 @@ import pytest
 
 from tests.engine import Engine
 from tests.release.installation import TODAY, Command, Installation, output_of
-from tests.release.test_upgrade import COUNTER, assert_counts_on
+from tests.release.upgrade import COUNTER, assert_counts_on
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -16,9 +16,9 @@ from tests.engine import Engine
 from tests.etcd import EmptyEtcd
 from tests.release import Release, releases_with, scenario, store
 from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
+from tests.release.documents import leaves
 from tests.release.installation import TODAY, Command, program_output
-from tests.release.test_documents import leaves
-from tests.release.test_surface import facts
+from tests.release.surface_helpers import facts
 
 
 @pytest.mark.parametrize("release", releases_with("tensors"), ids=str)

@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.release import chart, releases_with
 from tests.release.installation import TODAY, output_of, surface_of
 from tests.release.scenario import metric_facts
+from tests.release.surface_helpers import facts
 
 ON_PURPOSE: dict[str, str] = {
     "findings: several-users": "such jobs are taken now",
     "settings: max_pause defaults to 0:00:05": "it still does for every job that a release could take",
 }
 """What a release had and we do not, with the reason."""
-
-
-def facts(part: str, found: Any) -> set[str]:
-    if isinstance(found, dict):
-        return {f"{part}: {name}: {fact}" for name, inner in found.items() for fact in inner}
-    return {f"{part}: {fact}" for fact in found}
 
 
 def test_nothing_that_a_release_offered_is_lost() -> None:

@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import cw_snapshot
-from cw_snapshot.lab import agents, labs, namespaces
 from cw_snapshot.snapshot.native import native_dir
-from tests.engine import Engine, eventually
+from tests.engine import Engine
 from tests.release import PROTOCOL_4
 from tests.release.conftest import built_release
 from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
+from tests.release.upgrade import COUNTER, assert_counts_on, restart_agent
 
 pytestmark = pytest.mark.root
 
-COUNTER = (
-    "perl", "-e",
-    'open F, ">>", "count." . ($ENV{NODE_RANK} // 0);'
-    'for ($n = 0;; $n++) { syswrite F, "$n\\n"; select undef, undef, undef, 0.05 }',
-)  # fmt: skip
 CONNECTED = (
     "perl", "-MIO::Socket::INET", "-e",
     '$s = IO::Socket::INET->new(Listen => 1, LocalPort => 7000)->accept unless $ENV{NODE_RANK};'
@@ -50,18 +42,6 @@ def installed(installation: Installation, engine: Engine) -> Command:
     command = Command(installation.python, engine)
     command.new_repository()
     return command
-
-
-def assert_counts_on(engine: Engine, trees: int) -> None:
-    """Every tree writes more lines, and none has started over."""
-
-    def lines(tree: int) -> list[str]:
-        path = engine.folder / f"count.{tree}"
-        return path.read_text().split() if path.exists() else []
-
-    before = {tree: len(lines(tree)) for tree in range(trees)}
-    eventually("the job counts", lambda: all(len(lines(tree)) > n + 1 for tree, n in before.items()))
-    assert all(lines(tree).count("0") == 1 for tree in before)
 
 
 def take_and_restore(cw: Command, *where: str) -> None:
@@ -195,25 +175,6 @@ def test_todays_command_with_nodes_of_the_release(
             assert "too old" in found["versions"]["what"]
         take_and_restore(today, *SWAPPED)
         today("stop", "job")
-
-
-def restart_agent(lab: labs.Lab, name: str) -> set[str]:
-    """As systemd does with KillMode=process; the new agent is today's. Returns the programs that stayed."""
-    node = lab.node(name)
-
-    def programs() -> set[str]:
-        found = set()
-        for pid in namespaces.processes([node.namespace]):
-            with suppress(OSError):
-                found.add(Path(f"/proc/{pid}/comm").read_text().strip())
-        return found
-
-    os.kill(agents.agent_pid(lab.folder, node), signal.SIGTERM)
-    eventually("the agent ends", lambda: agents.agent_pid(lab.folder, node) is None)
-    eventually("its spawner ends", lambda: "cw-spawner" not in programs())
-    stayed = programs()
-    assert agents.start_missing(lab.plan, lab.folder) == [name]
-    return stayed
 
 
 @pytest.mark.lab

@@ -15,7 +15,7 @@ import pytest
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually
-from tests.root.test_kill_table import assert_unharmed, die, tables
+from tests.root.kill_table import assert_unharmed, die, tables
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 

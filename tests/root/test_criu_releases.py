@@ -9,7 +9,7 @@ import pytest
 from tests import criu_variants
 from tests.criu_variants import NEWER, USUAL, criu_of
 from tests.engine import Engine
-from tests.root.test_regions import assert_whole
+from tests.root.regions import assert_whole
 
 pytestmark = [
     pytest.mark.root,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.engine import COUNTER, Engine, eventually
-from tests.root.test_state_in_files import about, start
+from tests.root.state_in_files import about, start
 
 pytestmark = pytest.mark.root
 

@@ -22,7 +22,8 @@ from cw_snapshot.snapshot.network.netns import network_of
 from tests import surroundings
 from tests.engine import Engine, eventually
 from tests.jobs import descriptors as job
-from tests.root import test_export
+from tests.root.export import export
+from tests.root.export import start as start_script
 from tests.surroundings import CHANGES, OF_THE_NODE
 from tests.take_here import after, take_here
 
@@ -167,12 +168,12 @@ def test_pipes_to_the_outside(engine: Engine, lasting: Path) -> None:
 def test_an_export_does_not_wait_for_locks(engine: Engine, lasting: Path) -> None:
     start(engine, lasting, ["flock", "posix_lock"])
     engine.take("mix", "--stop")
-    script = test_export.export(engine, "mix")
+    script = export(engine, "mix")
     for kind in ("flock", "posix_lock"):
         with CHANGES[kind][0](lasting / kind):
-            refused = test_export.start(engine, script, stderr=subprocess.PIPE)
+            refused = start_script(engine, script, stderr=subprocess.PIPE)
             assert f"has locked {lasting / kind}" in refused.communicate(timeout=60)[1].decode()
     with CHANGES["posix_lock"][2](lasting / "posix_lock"):  # other bytes
         (lasting / "go").touch()
-        assert test_export.start(engine, script).wait(60) == 0
+        assert start_script(engine, script).wait(60) == 0
     assert engine.log("mix") == ["ready", "end"]

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.criu_variants import criu_of
 from tests.engine import Engine, consecutive, eventually, whole_lines
+from tests.root.export import export, start
 
 pytestmark = pytest.mark.root
 
@@ -51,21 +49,6 @@ while True:
         print(end.recv(100).decode(), end='', flush=True)
         time.sleep(0.01)
 """
-
-
-def export(engine: Engine, name: str) -> Path:
-    """Export the last snapshot of a job, and put the repository away. Gives the script that is there."""
-    folders = engine.ok("repo", "export", f"latest:{name}", engine.folder / "plain", "--json").json["folders"]
-    engine.repository.rename(engine.folder / "away")
-    (folder,) = folders.values()
-    return Path(folder) / "restore.sh"
-
-
-def start(engine: Engine, script: Path, criu: str | None = None, **popen: Any) -> subprocess.Popen[bytes]:
-    """Restore with an environment in which there is nothing of ours but criu."""
-    criu = criu or shlex.join(criu_of(engine.variant).command())
-    environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CRIU": criu}
-    return engine.other_process([script], env=environment, **popen)
 
 
 @pytest.mark.every_criu

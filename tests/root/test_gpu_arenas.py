@@ -19,8 +19,8 @@ from tests.engine import Engine, eventually, whole_lines
 from tests.fake_gpu import uuid
 from tests.release.conftest import oldest, second  # noqa: F401
 from tests.release.installation import Command, Installation
-from tests.root.test_gpu_job import RANKS, GpuEngine
-from tests.root.test_gpu_memory import GPU_MIB, MIB, gpu_job, in_use  # noqa: F401
+from tests.root.gpu_job import RANKS, GpuEngine
+from tests.root.gpu_memory import GPU_MIB, MIB, gpu_job, in_use  # noqa: F401
 from tests.users import Users
 
 pytestmark = pytest.mark.root

@@ -18,7 +18,7 @@ from tests import fake_cudart, real_nccl
 from tests.build import compile_c
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.monitors import programs as monitor_programs
-from tests.root.test_gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
+from tests.root.gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
 
 pytestmark = pytest.mark.root
 slow = pytest.mark.slow

@@ -7,49 +7,28 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests import fake_gpu
 from tests.engine import Engine, eventually, shadows_of
+from tests.root.gpu_memory import GPU_MIB, MIB, anonymous_mib, gpu_job, in_use
+
+__all__ = ["gpu_job"]  # fixtures
 
 pytestmark = pytest.mark.root
 
-MIB = 1 << 20
-GPU_MIB = 64
 FORKS = """import os, time
 shared = b"s" * (8 << 20)
 os.fork()
 own = b"o" * (8 << 20)
 print(flush=True)
 time.sleep(600)"""
-
-
-def in_use(engine: Engine, mib: int) -> None:
-    smi = engine.folder / "nvidia-smi"
-    smi.write_text(f"#!/bin/sh\necho {fake_gpu.GPU}, Fake 1, {2 * mib}, {mib}, {mib}, Disabled\n")
-    smi.chmod(0o755)
-
-
-@pytest.fixture
-def gpu_job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    fakes = fake_gpu.build(engine.folder)
-    in_use(engine, GPU_MIB)
-    found = {"CW_SNAPSHOT_LIBCUDA": str(fakes["driver"]), "PATH": f"{engine.folder}:{os.environ['PATH']}"}
-    engine.environment |= found
-    for name, value in found.items():
-        monkeypatch.setenv(name, value)
-    with fake_gpu.device(Path(f"/dev/nvidia-cw-memory-{os.getpid()}")) as device:
-        engine.job("job", [fakes["job"], device, str(GPU_MIB << 10), "200000"])
-        engine.wait_lines("job", 1)
-        yield
 
 
 @contextmanager
@@ -63,10 +42,6 @@ def after_the_pause(engine: Engine, kind: type[TreeTake]) -> Iterator[TreeTake]:
         yield take
     finally:
         take.abort()
-
-
-def anonymous_mib(*pids: int) -> int:
-    return sum(procfs.status_bytes(procfs.status(pid), "RssAnon") for pid in pids) // MIB
 
 
 def test_the_copy_exists_once_and_shrinks_as_it_is_read(engine: Engine, gpu_job: None) -> None:

@@ -20,7 +20,7 @@ from tests import fake_gpu
 from tests.coordinator.gpu_nodes import GpuNodes, installed
 from tests.engine import Engine
 from tests.fake_gpu import GPU, KIB, OTHER_GPU
-from tests.root.test_gpu_job import RANKS, GpuEngine, gpus  # noqa: F401
+from tests.root.gpu_job import RANKS, GpuEngine, gpus  # noqa: F401
 
 pytestmark = pytest.mark.root
 

@@ -17,7 +17,7 @@ from tests import job_checks, real_nccl
 from tests.engine import Engine, alive, eventually
 from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
 from tests.job_checks import OFTEN, TOGGLING, TRACED, WITHDRAWN, processes, toggle, wait_for_checks
-from tests.root.test_gpu_sharing import SharingJob
+from tests.root.gpu_sharing import SharingJob
 from tests.users import Users
 
 pytestmark = pytest.mark.root

@@ -23,10 +23,9 @@ from tests.criu_variants import Variant, criu_of
 from tests.engine import COMMAND, Done, Engine, eventually, whole_lines
 from tests.mover import Job, Move
 from tests.programs.trial import INSTALLED
+from tests.root.kernel_files import HOLDER, assert_own_files
 
 pytestmark = pytest.mark.root
-JOBS = Path(__file__).parent.parent / "jobs"
-HOLDER = ["/usr/bin/python3", "-S", "-c", (JOBS / "kernel_files.py").read_text()]
 Groups = Callable[..., Path]
 
 
@@ -83,17 +82,6 @@ def ask(engine: Engine) -> Any:
     before = len(engine.log("job"))
     os.kill(engine.root("job"), signal.SIGUSR1)
     return json.loads(eventually("it answers", lambda: engine.log("job")[before:])[0])
-
-
-def assert_own_files(before: Any, after: Any) -> None:
-    for name in ("thread", "thread by id", "descriptor"):
-        assert after[name]["link"] == before[name]["link"]
-        assert after[name]["text"].split()[:2] == before[name]["text"].split()[:2] or name == "descriptor"
-        assert after[name]["inherited"] == (name == "thread")
-    assert after["descriptor"]["text"].startswith("pos:")
-    assert after["its network"]["text"].startswith("Inter-|")
-    for name in ("ended thread", "ended process", "its descriptor"):
-        assert after[name]["text"] in ("ESRCH", before[name]["text"])
 
 
 def test_a_requeued_job_gets_the_files_of_its_new_group(engine: Engine, group: Groups) -> None:

@@ -6,33 +6,31 @@ command says so.
 
 from __future__ import annotations
 
-import ctypes
 import json
-import os
 import random
 import signal
-import socket
-import stat
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, eventually, losses
-from tests.prefork import forked
 from tests.root.conftest import TRAINING, compare, ended
+from tests.root.kill_table import (
+    DIE,
+    assert_no_table_stays,
+    assert_unharmed,
+    die,
+    stopped,
+    tables,
+)
 
 pytestmark = pytest.mark.root
 
-DIE = Path(__file__).parent.parent / "die.py"
-TCP_REPAIR = 19
-_libc = ctypes.CDLL(None, use_errno=True)
 
 # Before and after each phase. Where one begins as the other ends, with nothing in between, once is enough.
 TAKE_MOMENTS = (
@@ -50,83 +48,13 @@ RANDOM = 100
 """Random moments of each kind."""
 
 
-def die(engine: Engine, victim: str, moment: str, *words: str) -> subprocess.CompletedProcess[str]:
-    command = forked([sys.executable, DIE, victim, moment, *words])
-    return subprocess.run(
-        command, env=engine.environment, capture_output=True, text=True, timeout=120, check=False
-    )
-
-
-def sockets_in_repair(pids: list[int]) -> list[str]:
-    found = []
-    for pid in pids:
-        with suppress(procfs.ProcessGoneError, ProcessLookupError):
-            pidfd = os.pidfd_open(pid)
-            for descriptor in procfs.descriptors(pid):
-                if descriptor.target.startswith("socket:"):
-                    fd = _libc.syscall(438, pidfd, descriptor.fd, 0)
-                    if fd < 0:
-                        continue
-                    if not stat.S_ISSOCK(os.fstat(fd).st_mode):  # closed meanwhile, its number taken anew
-                        os.close(fd)
-                        continue
-                    with socket.socket(fileno=fd) as sock, suppress(OSError):
-                        if sock.getsockopt(socket.IPPROTO_TCP, TCP_REPAIR):
-                            found.append(f"pid {pid} fd {descriptor.fd}")
-            os.close(pidfd)
-    return found
-
-
-def tables() -> set[str]:
-    done = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True)
-    return {line for line in done.stdout.splitlines() if "CRIU-" in line}
-
-
-def zombies(root: int) -> list[int]:
-    return [m.pid for m in tree.find(root).members if m.zombie]
-
-
 def open_files(root: int) -> list[tuple[int, list[int]]]:
     return [(m.pid, [d.fd for d in procfs.descriptors(m.pid)]) for m in tree.find(root).living]
-
-
-def assert_no_table_stays(before: set[str]) -> None:
-    """Tests that run at the same time have some for a moment."""
-    left = tables() - before
-
-    def gone() -> bool:
-        left.intersection_update(tables())
-        return not left
-
-    eventually("no table is left", gone, 20)
 
 
 @pytest.fixture
 def tables_before() -> set[str]:
     return tables()
-
-
-def assert_unharmed(engine: Engine, name: str, before: set[str]) -> None:
-    """The job runs, and nothing of the operation is left, in a short while: the guard comes after."""
-    root = engine.root(name)
-    pids = [m.pid for m in tree.find(root).living]
-    eventually("no task is stopped", lambda: not stopped(pids), 60)
-    eventually("no socket is in repair mode", lambda: not sockets_in_repair(pids), 20)
-    assert_no_table_stays(before)
-    eventually("no zombie is left", lambda: not zombies(root), 20)
-    init = procfs.read_stat(root).ppid
-    eventually("no copy is left", lambda: procfs.children(init) == [root], 20)
-    engine.assert_clean()
-
-
-def stopped(pids: list[int]) -> list[int]:
-    """Those that are stopped; half-made shadows were seen as members of the tree, and end."""
-    found = []
-    for pid in pids:
-        with suppress(procfs.ProcessGoneError):
-            if procfs.read_stat(pid).state in "Tt":
-                found.append(pid)
-    return found
 
 
 @pytest.mark.quick("P1")

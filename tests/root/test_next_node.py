@@ -15,26 +15,10 @@ from cw_snapshot.snapshot.images.metadata import platform_info
 from tests.criu_variants import Variant, criu_of
 from tests.engine import Engine, eventually
 from tests.mover import Job, Move
+from tests.root.next_node import WAITS, result, start
 from tests.take_here import take_here
 
 pytestmark = pytest.mark.root
-
-WAITS = """
-print("ready", flush=True)
-while not os.path.exists("go"): time.sleep(0.02)
-"""
-
-
-def start(engine: Engine, folder: Path, before: str, after: str) -> None:
-    code = f"import mmap, os, time\n{before}{WAITS}{after}"
-    engine.job("job", [sys.executable, "-c", code], cwd=folder)
-    eventually("it is ready", lambda: engine.log("job") == ["ready"])
-
-
-def result(engine: Engine, folder: Path) -> list[str]:
-    (folder / "go").touch()
-    assert engine.run("wait", "job").code == 0, engine.log("job")
-    return engine.log("job")[1:]
 
 
 def test_files_whose_modes_have_changed(engine: Engine, lasting: Path) -> None:

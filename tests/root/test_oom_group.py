@@ -34,7 +34,7 @@ from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, alive, eventually, shadows_of
 from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills, with_oom_group
-from tests.root.test_gpu_memory import GPU_MIB, anonymous_mib, gpu_job  # noqa: F401
+from tests.root.gpu_memory import GPU_MIB, anonymous_mib, gpu_job  # noqa: F401
 from tests.take_here import after
 
 pytestmark = pytest.mark.root

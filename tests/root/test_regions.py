@@ -11,16 +11,12 @@ import pytest
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import Engine, eventually
 from tests.groups import control_group
+from tests.root.regions import assert_whole
 
 pytestmark = pytest.mark.root
 
 HUGE_PAGES = Path("/proc/sys/vm/nr_hugepages")
 FREE_HUGE_PAGES = Path("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages")
-
-
-def assert_whole(lines: list[str]) -> None:
-    broken = [line for line in lines if not line.endswith(" ok") and not line.startswith("note:")]
-    assert not broken, broken[:5]
 
 
 def advised(pid: int) -> set[str]:

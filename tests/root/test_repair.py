@@ -14,17 +14,11 @@ from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import COUNTER, eventually
 from tests.lab.faults import stop_wholly
-from tests.root.test_kill_table import assert_unharmed, die, stopped, tables
+from tests.root.kill_table import assert_unharmed, die, stopped, tables
+from tests.root.repair import MID_FORK, SPARSE
 
 pytestmark = pytest.mark.root
 
-SPARSE = """import mmap
-memory = mmap.mmap(-1, 32 << 30, mmap.MAP_PRIVATE | 0x4000)  # MAP_NORESERVE
-memory.madvise(mmap.MADV_NOHUGEPAGE)
-for at in range(0, len(memory), 2 << 20): memory[at] = 1
-"""
-"""One page in each of 16384 page tables: little memory that is slow to fork."""
-MID_FORK = ("injection:3", "injection:10", "injection:30")
 MANY_GROUPS = ("setpriv", "--groups", ",".join(str(10**9 + n) for n in range(365)))
 """They push NSpid past the first 4 KiB of /proc/PID/status."""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.engine import COMMAND, COUNTER, Engine
-from tests.root.test_kill_table import die
+from tests.root.kill_table import die
 
 pytestmark = pytest.mark.root
 

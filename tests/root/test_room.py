@@ -12,8 +12,8 @@ import pytest
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from tests.engine import COMMAND, COUNTING_PINS, Engine, consecutive, eventually, shadows_of, states
 from tests.groups import control_group
-from tests.root.test_stops import paused_and_gone
-from tests.root.test_users_and_places import PYTHON
+from tests.root.stops import paused_and_gone
+from tests.root.users_and_places import PYTHON
 
 pytestmark = pytest.mark.root
 

@@ -9,7 +9,7 @@ import pytest
 
 from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault, ShadowStep
 from tests.engine import Engine
-from tests.root.test_regions import assert_whole
+from tests.root.regions import assert_whole
 from tests.take_here import take_here
 
 pytestmark = pytest.mark.root

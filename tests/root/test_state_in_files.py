@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.engine import COUNTER, Engine, consecutive, eventually
+from tests.root.state_in_files import about, start
 
 pytestmark = pytest.mark.root
 
@@ -47,16 +48,6 @@ for n in itertools.count():
     assert int.from_bytes(counters[:8]) == n and os.pread(unpacked.fileno(), 1, 2 << 20) == b"x"
     counters[:8] = (n + 1).to_bytes(8); print(f"{n}\\n", end="", flush=True); time.sleep(0.01)
 """
-
-
-def start(engine: Engine, code: str, *words: str | Path, cwd: Path) -> None:
-    engine.job("job", [sys.executable, "-c", code, *words], cwd=cwd)
-    eventually("it has begun", lambda: engine.log("job"))
-
-
-def about(report: dict, folder: Path) -> set[str]:
-    """Codes of the findings about what is in a folder."""
-    return {finding["code"] for finding in report["findings"] if str(folder) in finding["evidence"]}
 
 
 def said(engine: Engine, line: str, times: int = 1) -> None:

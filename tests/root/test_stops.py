@@ -8,36 +8,20 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COUNTER, Engine, alive, eventually, shadows_of, states
+from tests.root.stops import paused_and_gone
 from tests.take_here import after, take_here
 
 pytestmark = pytest.mark.root
-
-
-@contextmanager
-def paused_and_gone(root: int, name: str) -> Iterator[TreeTake]:
-    """A take of which nothing is stored: the pause, and shadows until the end."""
-    limits = take_limits(DeadlineInputs(1, 1 << 20), timedelta(seconds=10), stop=False)
-    node = TreeTake(tree.find(root), criu=find_criu(), name=f"test-{os.getpid()}-{name}", limits=limits)
-    try:
-        for phase in (node.open, node.stop, node.skeleton, node.shadow, node.go, node.streams):
-            phase()
-        yield node
-    finally:
-        node.abort()
 
 
 # -- shells with job control, children, zombies ------------------------------------------

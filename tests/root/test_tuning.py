@@ -6,8 +6,8 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -20,20 +20,10 @@ from cw_snapshot.snapshot.process.attributes.records import TcpOptions
 from tests.criu_variants import Variant, criu_of
 from tests.engine import Engine, eventually, whole_lines
 from tests.mover import Job, Move
+from tests.root.tuning import CPUS, allocation
 from tests.users import Users
 
 pytestmark = pytest.mark.root
-CPUS = sorted(os.sched_getaffinity(0))
-
-
-@contextmanager
-def allocation(cpus: Collection[int]) -> Iterator[None]:
-    """Commands inherit these CPUs, as under Slurm's task/affinity."""
-    os.sched_setaffinity(0, cpus)
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, CPUS)
 
 
 def told(log: Callable[[], list[str]], threads: int = 3) -> dict[str, dict[str, str]]:

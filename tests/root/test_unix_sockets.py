@@ -16,7 +16,8 @@ from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command, stop_and_keep, warnings
 from tests.engine import Engine
 from tests.mover import Job, Move, on
-from tests.root import test_export
+from tests.root.export import export
+from tests.root.export import start as start_script
 from tests.users import Users
 
 pytestmark = pytest.mark.root
@@ -166,11 +167,11 @@ def test_an_export(lasting: Path, engine: Engine) -> None:
         start(engine, lasting, "a, b = connect('daemon'), connect('log', socket.SOCK_DGRAM)")
         stop_and_keep(engine)
     (lasting / "log").unlink()
-    script = test_export.export(engine, "job")
-    _, told = test_export.start(engine, script, stderr=subprocess.PIPE).communicate()
+    script = export(engine, "job")
+    _, told = start_script(engine, script, stderr=subprocess.PIPE).communicate()
     assert f"the job sends to {lasting}/log" in told.decode()
     with collector(lasting / "log") as log:
-        test_export.start(engine, script)
+        start_script(engine, script)
         assert ask(lasting, "a.recv(1), b.send(b'line')") == (b"", 4)
         assert log.recv(9) == b"line"
 

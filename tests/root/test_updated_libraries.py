@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, Engine, eventually
 from tests.patching import mapped, patch_script
-from tests.root.test_export import export, start
+from tests.root.export import export, start
 from tests.take_here import after, take_here
 from tests.users import PYTHON, Users
 

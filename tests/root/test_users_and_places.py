@@ -16,12 +16,11 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COUNTER, Engine, consecutive, eventually, whole_lines
+from tests.root.users_and_places import PYTHON
 from tests.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
 
-PYTHON = "/usr/bin/python3"
-"""One that every user can start."""
 
 SHARED = """
 import mmap, os, time

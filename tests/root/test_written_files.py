@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.engine import Engine, consecutive, eventually
-from tests.root.test_state_in_files import about, start
+from tests.root.state_in_files import about, start
+from tests.root.written_files import FRESH_FILES, segments
+
+__all__ = ["segments"]  # fixtures
 
 pytestmark = pytest.mark.root
 
-FRESH_FILES = (sys.executable, Path(__file__).parents[1] / "jobs" / "fresh_files.py")
 
 # Appends rows and counts them inside the file.
 TABLE = """
@@ -37,13 +36,6 @@ for n, batch in enumerate(torch.utils.data.DataLoader(Rows(), num_workers=2)):
     assert bool((batch == n).all())
     if n % 20 == 0: print(f"{n // 20}\\n", end="", flush=True)
 """
-
-
-@pytest.fixture
-def segments() -> Iterator[Path]:
-    """The first part of the names of shared memory. Ask for it first, so that it outlasts the job."""
-    with tempfile.TemporaryDirectory(prefix="cw-test-", dir="/dev/shm") as made:
-        yield Path(made, "batch")
 
 
 def goes_on(engine: Engine, snapshot: str) -> None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.same_step.replay import skipped
+
 HERE, REFUSED = Path(__file__).parent, 86
 
 
@@ -33,14 +35,6 @@ def trial(trials, tmp_path):
         return outcome
 
     return run
-
-
-def skipped(outcome):
-    """Return the first and the last skipped step, which all ranks must have skipped with all between."""
-    assert "skipped" in outcome, outcome.get("rollback") or outcome["refusals"]
-    steps = outcome["skipped"][0]
-    assert all(one == list(range(steps[0], steps[-1] + 1)) for one in outcome["skipped"])
-    return steps[0], steps[-1]
 
 
 def slow(*values):

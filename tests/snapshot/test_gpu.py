@@ -26,24 +26,15 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature, GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, NoInventoryError
-from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.preflight.machine import machine_checks
 from cw_snapshot.snapshot.restore.gpu_restore import GpuDriverTooOldError, GpuTreeRestore
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from tests import fake_gpu
+from tests.snapshot.gpu import MIB, driver, facts, gpu, saved
 
-MIB = 1 << 20
-
-
-def gpu(uuid: str, used: int = 0, name: str = "H100") -> GpuDevice:
-    return GpuDevice(uuid, name, 100 * MIB, used * MIB, (100 - used) * MIB)
-
-
-def saved(*gpus: GpuDevice) -> list[dict[str, object]]:
-    return [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in gpus]
+__all__ = ["driver"]  # fixtures
 
 
 def test_what_nvidia_smi_says() -> None:
@@ -92,12 +83,6 @@ def test_a_full_gpu_is_not_lost_to_rounding() -> None:
     """99.6 MiB of 100 were used, then 0.4: 99.6 are free again, and nvidia-smi says 100, 0 and 99."""
     wanted = gpu_inventory.released([gpu("a", 100)], [gpu("a", 0)])
     assert gpu_inventory.shortfalls(wanted, [gpu("a", 1)]) == []
-
-
-@pytest.fixture
-def driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The stand-in for one."""
-    monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", str(fake_gpu.build(tmp_path)["driver"]))
 
 
 def planned(monkeypatch: pytest.MonkeyPatch, *now: GpuDevice) -> list[Finding]:
@@ -157,14 +142,6 @@ def test_doctor_looks_at_the_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert [f.severity for f in machine_checks.check_gpus()] == [Severity.OK]
     monkeypatch.setenv("FAKE_CUDA_VERSION", "12040")
     assert "12.4" in next(iter(machine_checks.check_gpus())).evidence
-
-
-def facts(*devices: str, maps: tuple[str, ...] = ()) -> ProcessInfo:
-    """Of this very process, with such files open and mapped."""
-    member = tree.find(os.getpid()).root
-    mappings = [replace(procfs.mappings(member.pid)[0], name=name) for name in maps]
-    opened = [OpenDescriptor(9, device) for device in devices]
-    return ProcessInfo(member, "python", {}, opened, mappings, own_ipc=False)
 
 
 def test_what_the_driver_can_not_do() -> None:

@@ -17,13 +17,10 @@ from cw_snapshot.coordinator.admin.gpu_check.device_groups import forbid
 from cw_snapshot.snapshot.gpu import access
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups
+from tests.snapshot.gpu_access import description
 
 GPUS = [GpuDevice(f"GPU-{letter}", "H100", 1, 0, 1) for letter in "abc"]
 MINORS = [2, 0, 1]
-
-
-def description(uuid: str, minor: int) -> str:
-    return f"Model: \t\t H100\nGPU UUID: \t {uuid}\nDevice Minor: \t {minor}\nGPU Excluded:\t No\n"
 
 
 def test_minor_numbers_are_not_indices() -> None:

@@ -25,9 +25,9 @@ from cw_snapshot.snapshot.preflight.gpu.driver_findings import check_health
 from cw_snapshot.snapshot.restore.gpu_restore import GpusDifferError, check_gpus
 from tests import fake_gpu
 from tests.fake_gpu import uuid
-from tests.snapshot.preflight.test_start import codes
-from tests.snapshot.test_gpu import MIB, driver, facts, gpu, saved  # noqa: F401
-from tests.snapshot.test_gpu_access import description
+from tests.snapshot.gpu import MIB, driver, facts, gpu, saved  # noqa: F401
+from tests.snapshot.gpu_access import description
+from tests.snapshot.preflight.start import codes
 
 
 def unhealthy(name: str) -> GpuDevice:

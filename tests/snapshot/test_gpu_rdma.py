@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -11,16 +10,7 @@ import pytest
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.rdma import RdmaPort
 from cw_snapshot.snapshot.restore.gpu_restore import RdmaPortsMissingError, check_rails
-
-
-def lay_out_class(folder: Path, names: Mapping[str, str]) -> Path:
-    """Make `folder` a /sys/class, whose entries are links."""
-    (folder / "infiniband_verbs").mkdir(parents=True)
-    for file, name in names.items():
-        (folder / "devices" / file).mkdir(parents=True)
-        (folder / "devices" / file / "ibdev").write_text(f"{name}\n")
-        (folder / "infiniband_verbs" / file).symlink_to(f"../devices/{file}")
-    return folder
+from tests.snapshot.gpu_rdma import lay_out_class
 
 
 @pytest.fixture

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from cw_snapshot.coordinator.cluster import jobs as cluster_jobs
-from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJob,
     ClusterJobRunsError,
@@ -30,7 +26,6 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.cluster import ClusterJobHandle
 from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment
-from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.epochs import Epochs
@@ -39,51 +34,8 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
+from tests.coordinator.cluster.jobs import IDLE, Agent, cluster
 
-
-class Agent:
-    """One that answers at once, or is dead."""
-
-    def __init__(self, facts: wire.NodeFacts | None) -> None:
-        self.facts = facts
-        self.ended: list[int] = []
-        self.questions = 0
-
-    def job(self, job: str, tree: int) -> wire.JobFacts:
-        self.questions += 1
-        self.describe(job, timedelta())
-        return wire.JobFacts(state=wire.JobFacts.RUNNING)
-
-    def describe(self, job: str, limit: timedelta = timedelta(), epoch: int = 0) -> wire.NodeFacts:
-        if self.facts is None:
-            raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
-        return self.facts
-
-    def settle(self, operation: str, outcome: str | None) -> SimpleNamespace:
-        self.describe("")
-        return SimpleNamespace(verdict="")
-
-    def end(self, job: str, tree: int, grace: timedelta, epoch: int = 0) -> wire.JobFacts:
-        if self.facts is None:
-            raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
-        self.ended.append(tree)
-        return wire.JobFacts(state=wire.JobFacts.ENDED)
-
-
-class Agents(Cluster):
-    """A cluster without a network."""
-
-    @contextmanager
-    def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, Any]]:
-        yield {node: self.nodes[node] for node in nodes}
-
-
-def cluster(**facts: wire.NodeFacts | None) -> Agents:
-    agents = {node: Agent(found) for node, found in facts.items()}
-    return Agents(cast("Mapping[str, str]", agents), TlsIdentity(Path(), Path(), Path()))
-
-
-IDLE = wire.NodeFacts()
 RUNS = wire.NodeFacts(running_trees=[1])
 
 

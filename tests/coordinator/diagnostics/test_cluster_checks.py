@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.snapshot.findings import Severity
-from tests.coordinator.protocol.test_tls import PAST, written
+from tests.coordinator.protocol.tls import PAST, written
 from tests.engine import eventually
 
 DAY = 86400

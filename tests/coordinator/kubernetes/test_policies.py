@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.policy.runner import PolicyRunner
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import PodInfo
-from tests.coordinator.policy.test_runner import World
+from tests.coordinator.policy.runner import World
 
 JOB = RunningJob("nlp.llama", 0, 0.0, {"kubernetes.pod": "llama-x"}, namespace="nlp")
 PATH = "/api/v1/namespaces/nlp/pods/llama-x"

@@ -10,18 +10,7 @@ from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, place
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
-
-NODES = {f"n{n}": {"eth0": [f"10.0.0.{n}"], "docker0": ["172.17.0.1"]} for n in range(1, 8)}
-JOB = ClusterJob("job", 1, ["n1", "n2", "n4"], [], "")
-
-
-def tcp(local: str, remote: str = "") -> dict[str, str]:
-    return {
-        "kind": "tcp",
-        "state": "established" if remote else "listening",
-        "local": local,
-        "remote": remote,
-    }
+from tests.coordinator.migration.rerouting import JOB, NODES, tcp
 
 
 def moved(*moves: tuple[str, str]) -> ClusterJob:

@@ -8,7 +8,7 @@ from cw_snapshot.coordinator.operations import connections
 from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.snapshot.network.tcp.in_transit import ConnectionInTransitError, InTransitEnd
-from tests.coordinator.migration.test_rerouting import JOB, NODES, tcp
+from tests.coordinator.migration.rerouting import JOB, NODES, tcp
 
 QUEUED = InTransitEnd("10.0.0.2", 80, "10.0.0.1", 5, queued=True, complete=False, empty=False)
 CLOSED = InTransitEnd("10.0.0.2", 5, "10.0.0.2", 80, queued=False, complete=False, empty=False)

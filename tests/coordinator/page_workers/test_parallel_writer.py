@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -30,8 +29,7 @@ from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.stats import WriteStats
-
-MIB, GIB = 1 << 20, 1 << 30
+from tests.coordinator.page_workers.parallel_writer import GIB, MIB, store_files
 
 
 @pytest.fixture
@@ -55,16 +53,6 @@ def writer_for(
     usual = {"repository": repository.backend.location, "threads": 4, "page_worker_size": MIB}
     broker = LocalBroker(repository.load_index())
     return ParallelWriter(repository, broker, Settings(**usual | changes), memory=memory, progress=progress)
-
-
-def store_files(writer: ParallelWriter, folder: Path, files: dict[str, bytes]):
-    for name, data in files.items():
-        (folder / name).write_bytes(data)
-    sources = {name: FileBytes(folder / name) for name in files}
-    with writer, ThreadPoolExecutor() as pool:
-        writer.expect(sources.items())
-        list(pool.map(lambda n: writer.add_stream(n, sources[n], n, sources[n].size, begin=0.5), sources))
-        return writer.finish({})
 
 
 def test_workers_store_large_streams_and_common_chunks_once(repository, tmp_path, tasks) -> None:

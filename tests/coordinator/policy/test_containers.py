@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.coordinator.policy.healing.decisions import pair_with_standbys
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from tests.coordinator.policy.test_obstacles import shown, ward_in
+from tests.coordinator.policy.obstacles import shown, ward_in
 from tests.coordinator.policy.ward import Ward
 
 OWNER, SPARE = "uid:1234", 9

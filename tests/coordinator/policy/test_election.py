@@ -37,7 +37,7 @@ from cw_snapshot.coordinator.records.store.interface import ClusterStore, Cluste
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
-from tests.coordinator.policy.test_runner import POLICY, World
+from tests.coordinator.policy.runner import POLICY, World
 from tests.coordinator.policy.ward import Ward
 from tests.etcd import EmptyEtcd
 

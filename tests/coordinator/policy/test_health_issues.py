@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     issues_from_readings,
     unchecked_warnings,
 )
+from tests.coordinator.policy.health_issues import build_nvml
 
 RULES = MigrateConfig(on=["gpu", "nic"])
 PATIENT = timedelta(seconds=60)
@@ -29,14 +30,6 @@ PATIENT = timedelta(seconds=60)
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_nvml(tmp_path_factory.mktemp("nvml"))
-
-
-def build_nvml(folder: Path) -> Path:
-    path = folder / "nvml.so"
-    subprocess.run(
-        ["cc", "-shared", "-fPIC", "-o", path, Path(__file__).with_name("fake_nvml.c")], check=True
-    )
-    return path
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
@@ -14,7 +14,6 @@ import pytest
 
 from cw_snapshot.cli.status_page.page import render
 from cw_snapshot.coordinator.admin.status.overview import read_overview
-from cw_snapshot.coordinator.admin.status.unhealed import unhealed_jobs
 from cw_snapshot.coordinator.cluster.agents import NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
@@ -30,37 +29,11 @@ from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
-from tests.coordinator.policy.test_runner import POLICY, World
-from tests.coordinator.policy.ward import Ward, rules_with
+from tests.coordinator.policy.obstacles import in_metrics, in_status, shown, ward_in
+from tests.coordinator.policy.runner import POLICY, World
+from tests.coordinator.policy.ward import rules_with
 
 SPARES = set("cdefghij")
-
-
-def in_metrics(metrics: PolicyMetrics) -> list[tuple[str, str]]:
-    (family,) = (one for one in metrics.collect() if one.name == "cw_snapshot_cannot_heal")
-    return [(sample.labels["action"], sample.labels["code"]) for sample in family.samples]
-
-
-def in_status(folder: Path, records: JobRecords | None = None) -> list:
-    found = unhealed_jobs(Settings(folder), records or JobRecords(folder), None, pytest.fail, on_nodes=True)
-    return [obstacle for _, obstacle in found]
-
-
-def shown(ward: Ward) -> list[tuple[str, str]]:
-    """Return the action and code of each obstacle, on which the metrics and `status` must agree."""
-    metrics = PolicyMetrics(None, [ward.supervisor])
-    metrics.update({}, set())
-    assert sorted((one.action, one.code) for one in in_status(ward.folder)) == in_metrics(metrics)
-    return in_metrics(metrics)
-
-
-def ward_in(folder: Path, *fields: str, owner: str = "") -> Ward:
-    ward = Ward(folder, *fields)
-    ward.job = replace(ward.job, started=now_text(), owner=owner)
-    JobRecords(folder).cluster.save(ward.job)
-    ward.wait()
-    assert shown(ward) == []
-    return ward
 
 
 @pytest.mark.quick("cannot-heal")

@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.obstacles import same_step_obstacles
 from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
-from tests.coordinator.policy.test_runner import POLICY, World
+from tests.coordinator.policy.runner import POLICY, World
 from tests.coordinator.policy.ward import rules_with
 
 FIRST_WINS = """\

@@ -9,18 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot._certificates import CertificateAuthority, KeyPair, write_private
+from cw_snapshot._certificates import CertificateAuthority
 from cw_snapshot.coordinator.protocol import tls
 from cw_snapshot.coordinator.protocol.tls import CertificateError, TlsIdentity
-
-PAST = -timedelta(hours=1)
-
-
-def written(folder: Path, pair: KeyPair, *trusted: KeyPair) -> TlsIdentity:
-    identity = TlsIdentity(folder / "ca.pem", folder / "node.pem", folder / "node.key")
-    write_private(identity.authority, b"".join(one.certificate_pem for one in trusted))
-    pair.write(identity.certificate, identity.key)
-    return identity
+from tests.coordinator.protocol.tls import PAST, written
 
 
 @pytest.fixture

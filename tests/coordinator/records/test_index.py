@@ -26,13 +26,12 @@ from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.epochs import Epochs
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.index import backfill, entries
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords, running_jobs_of
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.process.launch import LaunchedTree
-from tests.coordinator.cluster.test_jobs import IDLE, cluster
+from tests.coordinator.cluster.jobs import IDLE, cluster
+from tests.coordinator.records.index import end, on_nodes, record_of
 
 _HOOKS: list[Callable[[str, str], None]] = []
 
@@ -60,29 +59,9 @@ def before_each_file_call(hook: Callable[[str, str], None]) -> Iterator[None]:
         _HOOKS.clear()
 
 
-def record_of(store: JobStore, job: str, *, runs: bool, incarnation: int = 0, owner: str = "") -> JobRecord:
-    stat, own = procfs.read_stat(os.getpid()), store.folder(job) / str(incarnation)
-    own.mkdir(parents=True, exist_ok=True)
-    launched, status = LaunchedTree(stat.pid, stat.starttime, 1), own / "status.json"
-    record = new_record(
-        job, incarnation, launched, root=1, command=["x"], folder="/", log="/log", status=status
-    )
-    if not runs:
-        end(record)
-    return replace(record, owner=owner)
-
-
-def end(record: JobRecord) -> None:
-    Path(record.status).write_text('{"exit_code": 0, "signal": 0}')
-
-
 def as_a_release(store: JobStore, job: str, *, runs: bool) -> None:
     record = record_of(store, job, runs=runs)
     (store.folder(job) / "job.json").write_text(json.dumps(asdict(record)))
-
-
-def on_nodes(job: str, **fields: object) -> ClusterJob:
-    return replace(ClusterJob(job, 0, ["n1", "n2"], ["x"], "2026-01-01T00:00:00+00:00"), **fields)
 
 
 def on_nodes_as_a_release(state: Path, job: ClusterJob) -> None:

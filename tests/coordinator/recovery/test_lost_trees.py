@@ -1,7 +1,6 @@
 from __future__ import annotations
 
-from dataclasses import asdict, replace
-from datetime import UTC, datetime
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, seed
@@ -10,13 +9,11 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
 from cw_snapshot.coordinator.cluster.loss.proofs import Proof
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, reconstruct_job, stale_trees
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.lineage import lineage
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
-from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from tests.coordinator.recovery.lost_trees import JOB, commit
 
-JOB = ClusterJob("job", 1, ["a", "b"], [], "2001")
 A, B = TreeRecord("a", 0, 1, "running", started="2001"), TreeRecord("b", 1, 1, "running", started="2001")
 
 
@@ -26,12 +23,6 @@ def ended(sighting, code):
 
 def assess_loss(job, seen, awake, others=(), broken=()):
     return assess(replace(JobSurvey.of_record(job, seen, awake, others), broken=broken))
-
-
-def commit(number, job):
-    nodes = tuple(NodeManifest(node, "0" * 64, 1) for node in job.nodes)
-    name, summary = f"20260101T000000Z-{number:08x}", {"cluster_job": asdict(job)}
-    return Commit("job", name, job.incarnation, datetime.now(UTC), nodes, summary=summary)
 
 
 @pytest.mark.parametrize(

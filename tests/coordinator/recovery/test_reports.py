@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 from cw_snapshot.coordinator.recovery.wording import redone_text
-from tests.coordinator.recovery.test_lost_trees import JOB, commit
+from tests.coordinator.recovery.lost_trees import JOB, commit
 
 
 @pytest.mark.parametrize(

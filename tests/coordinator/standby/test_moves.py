@@ -11,7 +11,7 @@ import pytest
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.snapshot.restore.target import _copy_descriptor
-from tests.coordinator.standby.test_notice import agent, asked, standby  # noqa: F401
+from tests.coordinator.standby.notice import agent, asked, standby  # noqa: F401
 
 
 @contextmanager

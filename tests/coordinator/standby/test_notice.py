@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
 import time
-from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,34 +17,10 @@ from cw_snapshot.coordinator.standby import on_notice, peers
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.kernel.procfs import copy_descriptor
-from cw_snapshot.snapshot.native import program
+from tests.coordinator.standby.notice import agent, asked, standby
 from tests.engine import eventually
 
-
-@pytest.fixture
-def agent(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind("s")
-        listener.listen()
-        listener.settimeout(60)
-        yield listener
-
-
-@contextmanager
-def standby(notice, *command):
-    words = [program("cw-standby"), "--job-id=a", "--socket=s", "--on-signal", notice, *command]
-    with subprocess.Popen(words) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def asked(agent, kind):
-    connection, _ = agent.accept()
-    assert parse(connection.recv(MAX_MESSAGE_BYTES), {}).kind == kind
-    return connection
+__all__ = ["agent"]  # fixtures
 
 
 def start(connection):

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.recovery import silence_watch
 from cw_snapshot.errors import UsageError
-from tests.coordinator.standby.test_silent_nodes import record_of
+from tests.coordinator.records.index import record_of
 
 EARLY, BEGAN, LATE = (f"2026-01-01T00:0{minute}:00+00:00" for minute in range(3))
 

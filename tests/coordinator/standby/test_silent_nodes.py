@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
 from cw_snapshot.coordinator.standby import peers, restart_proof
-from tests.coordinator.records.test_index import on_nodes, record_of
+from tests.coordinator.records.index import on_nodes, record_of
 from tests.loopback import agent_on_loopback
 
 

@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.files.take import memory_search, temporary_folders
 from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.migration.target_files import TargetFiles
-from tests.snapshot.files.restore.test_rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
+from tests.snapshot.files.restore.rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
 
 AT_END = replace(WRITE, size=8192, pos=8192)
 IN_PLACE = replace(AT_END, flags=os.O_RDWR, pos=0)

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.files.take import copy_selection, file_capture, mtimes
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
 from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.preflight import restorability
-from tests.snapshot.files.take.test_file_capture import ROOT, completed, content, record
+from tests.snapshot.files.take.file_capture import ROOT, completed, content, record
 
 MIB = 1 << 20
 TICK = 0.03

@@ -6,13 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
-from cw_snapshot.snapshot.preflight.start import gpu, start_checks
-from cw_snapshot.snapshot.preflight.start.facts import StartFacts
+from cw_snapshot.snapshot.preflight.start import gpu
 from tests import fake_gpu
-
-OF_THE_MACHINE = ("criu", "seccomp")
+from tests.snapshot.preflight.start import codes
 
 
 @pytest.fixture
@@ -21,12 +18,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> fake_gpu.Machine
     for name, value in made.environment.items():
         monkeypatch.setenv(name, value)
     return made
-
-
-def codes(variables: str = "", *, with_gpu: bool = True, ordinary_user: bool = False) -> list[str]:
-    given = dict(word.split("=", 1) for word in variables.split())
-    start = StartFacts(given | for_snapshots("job", 0, given), with_gpu, ordinary_user=ordinary_user)
-    return [found.code for found in start_checks.findings(start) if found.code not in OF_THE_MACHINE]
 
 
 @pytest.mark.root  # the stand-ins make a device file

@@ -39,7 +39,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, now_text
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
-from tests.coordinator.policy.test_runner import World
+from tests.coordinator.policy.runner import World
 
 POLICY = """\
 version: 1

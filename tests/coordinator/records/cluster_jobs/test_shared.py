@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, User
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
-from tests.coordinator.records.test_index import record_of
+from tests.coordinator.records.index import record_of
 from tests.engine import eventually
 from tests.etcd import EmptyEtcd
 

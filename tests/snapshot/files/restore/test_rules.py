@@ -10,20 +10,23 @@ import pytest
 from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
 from cw_snapshot.snapshot.files.records import FileRecord, primary_record
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
+from tests.snapshot.files.restore.rules import (
+    APPEND,
+    CARRIED,
+    CHANGES,
+    GONE,
+    GROWN,
+    MAPPED,
+    OVERWRITTEN,
+    READ,
+    RECORDS,
+    SAME,
+    TOUCHED,
+    UNKNOWN,
+    WRITE,
+)
 
-READ = FileRecord(1, "/data", flags=0, pos=0, size=100, mode=0o100644, mtime_ns=5, digest="d")
 LIBRARY = replace(READ, path="/lib.so", build_id="aa", digest="")
-WRITE = replace(READ, flags=1, pos=100)
-APPEND = replace(WRITE, flags=0o2001)
-MAPPED = replace(READ, mapped=True)
-CARRIED = replace(MAPPED, carried="file/0")
-
-SAME = CurrentFile(True, 100, 0o100644, 5, "", True)
-TOUCHED = replace(SAME, mtime_ns=6)
-GROWN = replace(TOUCHED, size=150)
-OVERWRITTEN = replace(TOUCHED, same_prefix=False)
-UNKNOWN = replace(TOUCHED, same_prefix=None)
-GONE = CurrentFile(exists=False)
 
 
 @pytest.mark.parametrize(
@@ -103,10 +106,6 @@ def test_the_record_that_writes_leads() -> None:
     for other in (READ, replace(WRITE, pos=7)):
         assert primary_record([other, WRITE]) == replace(WRITE, flags=3)
     assert primary_record([READ, MAPPED]) is MAPPED
-
-
-RECORDS = (READ, WRITE, APPEND, MAPPED, CARRIED, replace(WRITE, pos=7), replace(WRITE, carried="file/0"))
-CHANGES = (GROWN, OVERWRITTEN, UNKNOWN, replace(UNKNOWN, size=0), replace(UNKNOWN, size=150))
 
 
 def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() -> None:

@@ -31,23 +31,12 @@ from cw_snapshot.snapshot.files.take import file_capture as file_evidence
 from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, PauseSpentError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.preflight.prediction import tree_size
-
-ROOT = Path("/")
-
-
-def record(path: Path, flags: int = 1, **more: object) -> FileRecord:
-    size = path.stat().st_size
-    made = FileRecord(1, str(path), flags, pos=size, size=size, mode=path.stat().st_mode)
-    return replace(made, **more)  # type: ignore[arg-type]
+from tests.snapshot.files.take.file_capture import ROOT, completed, content, record
 
 
 @pytest.fixture
 def tmp_path(lasting: Path) -> Path:
     return lasting
-
-
-def completed(found: CapturedFiles) -> list[FileRecord]:
-    return file_evidence.add_digests(file_evidence.capture_after_pause(found, ROOT), ROOT)
 
 
 def evidence(path: Path, flags: int = 1, mapped: bool = False) -> FileRecord:
@@ -64,13 +53,6 @@ def from_memory(found: CapturedFiles) -> WriteStoredFile:
         os.write(target, content(found.carried[record.carried]))
 
     return pour
-
-
-def content(carried: FileContents) -> bytes:
-    data = bytearray(-(-carried.size // 4096) * 4096)
-    for start, size in carried.runs():
-        carried.read_into(start, memoryview(data)[start : start + size])
-    return bytes(data[: carried.size])
 
 
 @pytest.fixture
