@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from tests.loopback import agent_on_loopback
+from tests.support.loopback import agent_on_loopback
 
 RUNNING = ("one", "two")
 ROUNDS = 9

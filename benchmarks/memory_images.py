@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.pause import engine
 from benchmarks.peer import dump
-from tests.engine import Engine, eventually, losses
+from tests.support.engine import Engine, eventually, losses
 
 STEPS_APART = 50
 FIRST_STEPS = 5

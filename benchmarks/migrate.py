@@ -19,7 +19,7 @@ from benchmarks.net import limit_links
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, at_most, options_of
 from cw_snapshot.lab import labs
-from tests.engine import TRAIN, Engine, eventually, losses
+from tests.support.engine import TRAIN, Engine, eventually, losses
 
 BALLAST = Path(__file__).absolute().parent / "jobs" / "ballast.py"
 PEER = "take --stop, restore --nodes"

@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from cw_snapshot.snapshot.native import native_dir
-from tests.build import compile_c
 from tests.nccl_ckpt_c import hollow
+from tests.support.build import compile_c
 
 LIMIT_NS = 1000
 

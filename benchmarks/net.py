@@ -26,7 +26,7 @@ from benchmarks.report import Report, Row, against, at_least, at_most, need_peer
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
-from tests.build import compile_c
+from tests.support.build import compile_c
 
 NICS = 4
 LARGE, DEPTH = 1 << 20, 4

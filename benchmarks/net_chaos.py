@@ -28,7 +28,7 @@ from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.native import net_plugin
-from tests.build import compile_cc
+from tests.support.build import compile_cc
 
 SOURCES = Path(__file__).parents[1]
 NICS = 4

@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.gaps import SETTLE_SECONDS, longest_gap_ms, slope
 from benchmarks.report import Report, Row, at_most
 from cw_snapshot.lab import labs
-from tests.engine import Engine, eventually, losses
+from tests.support.engine import Engine, eventually, losses
 
 JOB = Path("benchmarks/jobs/ddp_ballast.py").absolute()
 NODES = "n1,n2"

@@ -23,10 +23,10 @@ from benchmarks.gaps import SETTLE_SECONDS, longest_gap_ms, slope
 from benchmarks.peer import dump, fresh_folder
 from benchmarks.report import Report, Row, against, at_most, options_of
 from cw_snapshot.snapshot.kernel import tree
-from tests.build import compile_c
-from tests.containers.image import with_torch
-from tests.containers.runtimes import Podman
-from tests.engine import Engine, eventually, losses
+from tests.support.build import compile_c
+from tests.support.containers.image import with_torch
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import Engine, eventually, losses
 
 PEER = "criu dump --leave-running to tmpfs"
 SIZES_GIB = (0.25, 1.0, 4.0)
@@ -211,7 +211,7 @@ def add_container_rows(report: Report, program: Path, rounds: int) -> None:
 
 def add_socket_rows(report: Report, counts: Sequence[int], rounds: int) -> None:
     """Connected TCP sockets with unread bytes. Plain criu locks none here: that many would crash it."""
-    job = [sys.executable, "-u", Path("tests/jobs/connections.py").absolute()]
+    job = [sys.executable, "-u", Path("tests/support/jobs/connections.py").absolute()]
     for count in counts:
         mine, peers = stalls([*job, str(count), "86400"], rounds, "--network-lock=skip")
         report.add(against(f"sockets_{count}", mine, peers, unit="ms", peer=f"{PEER}, without locking"))

@@ -16,8 +16,8 @@ from typing import Any
 
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, arguments, at_least
-from tests.build import compile_c
-from tests.engine import Engine, eventually
+from tests.support.build import compile_c
+from tests.support.engine import Engine, eventually
 
 SEED = 20260101
 TAKES, QUICK_TAKES = 40, 8

@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.node.probing.run import NodeProbeRun
 from cw_snapshot.lab import agents, fabric, labs, namespaces
 from cw_snapshot.lab.fabric import LabLink
 from cw_snapshot.lab.labs import Lab
-from tests.coordinator.fabric.fat_tree import FatTree
+from tests.support.coordinator.fat_tree import FatTree
 
 RANDOM = random.Random(0)  # noqa: S311
 

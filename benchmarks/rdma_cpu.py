@@ -20,8 +20,8 @@ from typing import Any
 
 from benchmarks.report import Report, against
 from cw_snapshot.snapshot.native import net_plugin
-from tests import real_nccl
-from tests.build import compile_c, compile_cc
+from tests.support import real_nccl
+from tests.support.build import compile_c, compile_cc
 
 JOBS = Path(__file__).parent / "jobs"
 OURS, NCCL, FLOOR = "cwsnap", "IB", "floor"

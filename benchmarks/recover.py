@@ -15,7 +15,7 @@ from benchmarks.report import Report, against, at_most, options_of
 from benchmarks.restore import JOBS, first_step
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.labs import Lab
-from tests.engine import TRAIN, Engine
+from tests.support.engine import TRAIN, Engine
 
 GOAL_SECONDS = 5.0
 PEER = "stop and restore, with --assume-dead"

@@ -22,7 +22,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.read.bytes_streams import PlainSink
 from cw_snapshot.storage.read.read_plan import page_runs
 from cw_snapshot.storage.read.reader import TreeReader
-from tests.engine import Engine, eventually, losses
+from tests.support.engine import Engine, eventually, losses
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from statistics import median
 
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, arguments
-from tests.engine import Engine, eventually, losses
+from tests.support.engine import Engine, eventually, losses
 
 INTERVAL_SECONDS = 30.0
 GOAL = 0.90

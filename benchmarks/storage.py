@@ -28,7 +28,7 @@ from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.read.bytes_streams import BytesSink
 from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
-from tests.s3.servers import KEYS, running, seaweedfs
+from tests.support.s3.servers import KEYS, running, seaweedfs
 
 WIDTHS, QUICK_WIDTHS = (4096, 7168), (1024, 2048)
 """Of the layers of the two ranks (64 MiB a tensor, 0.9 GB a rank) and of the large one (2.3 GB)."""

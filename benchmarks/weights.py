@@ -34,7 +34,7 @@ from cw_snapshot.tensors.publishing import VersionWriter
 from cw_snapshot.tensors.replica import Replica
 from cw_snapshot.tensors.series import Series
 from cw_snapshot.tensors.streams import THREADS
-from tests.s3 import servers
+from tests.support.s3 import servers
 from tests.tensors.arrays import repository_in
 
 SPACES = STORE, TRAINER, REPLICAS = [f"cwbench{os.getpid()}-{name}" for name in ("s", "t", "r")]

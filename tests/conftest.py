@@ -15,12 +15,14 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest.register_assert_rewrite("tests.support")
+
 from cw_snapshot.lab.etcd import LabEtcd
-from tests import criu_variants, fake_cudart, prefork, real_nccl
-from tests.criu_variants import USUAL, VARIANTS, Variant
-from tests.engine import Engine, require_criu
-from tests.etcd import EmptyEtcd, running_etcd
-from tests.shared import shared
+from tests.support import criu_variants, fake_cudart, prefork, real_nccl
+from tests.support.criu_variants import USUAL, VARIANTS, Variant
+from tests.support.engine import Engine, require_criu
+from tests.support.etcd import EmptyEtcd, running_etcd
+from tests.support.shared import shared
 
 _CHOSEN = pytest.StashKey[Variant]()
 
@@ -127,7 +129,7 @@ def prefork_server() -> Iterator[str]:
 
 @pytest.fixture
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Let this test's commands and lab agents start without their imports (tests/prefork)."""
+    """Let this test's commands and lab agents start without their imports (tests/support/prefork)."""
     if request.config.getoption("--no-prefork"):
         yield
         return
@@ -183,7 +185,7 @@ def lasting() -> Iterator[Path]:
 @shared
 def built(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Compiled test jobs, by name."""
-    from tests.build import build_jobs
+    from tests.support.build import build_jobs
 
     return build_jobs(tmp_path_factory.mktemp("jobs"))
 

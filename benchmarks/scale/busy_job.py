@@ -18,8 +18,8 @@ from benchmarks.pause import engine
 from benchmarks.report import Row, against, at_least
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COMMAND, Engine, eventually
-from tests.groups import control_group, inside
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.groups import control_group, inside
 
 _RANK = Path(__file__).parents[1] / "jobs" / "busy_rank.py"
 _SAMPLE_SECONDS = 1.0

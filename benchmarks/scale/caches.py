@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations,
 from cw_snapshot.coordinator.node.cache_service import copy_object
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.index import ChunkIndex
-from tests.coordinator.cache.simulated import SimulatedNodes
+from tests.support.coordinator.simulated import SimulatedNodes
 
 _PUTS, _PACK = 300, 32 << 20
 

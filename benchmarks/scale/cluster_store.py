@@ -38,7 +38,7 @@ from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
 from cw_snapshot.lab.etcd import LabEtcd
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.etcd import EmptyEtcd, running_etcd
+from tests.support.etcd import EmptyEtcd, running_etcd
 
 _NICS = 8
 _MAX_REQUEST = 1536 << 10

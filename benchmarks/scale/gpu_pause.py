@@ -14,7 +14,7 @@ from unittest.mock import patch
 from benchmarks.scale.costs import Cost, measured
 from cw_snapshot.snapshot.gpu import arenas, cuda
 from cw_snapshot.snapshot.kernel import procfs
-from tests import fake_gpu
+from tests.support import fake_gpu
 
 _LIMIT = timedelta(seconds=60)
 

@@ -29,7 +29,7 @@ from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 from cw_snapshot.storage.write.writer import TreeWriter
-from tests.s3.servers import KEYS
+from tests.support.s3.servers import KEYS
 
 GIL_GOAL = 0.1
 _IN_FLIGHT = Settings().upload_limit
@@ -39,7 +39,7 @@ _IN_FLIGHT = Settings().upload_limit
 def _bucket() -> Iterator[Backend]:
     os.environ.update(KEYS, AWS_EC2_METADATA_DISABLED="true", no_proxy="*")
     with tempfile.TemporaryDirectory(prefix="cw-scale-") as folder:
-        command = [sys.executable, "-m", "tests.s3.memory_store", folder]
+        command = [sys.executable, "-m", "tests.support.s3.memory_store", folder]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
             assert server.stdout is not None
             yield open_backend(server.stdout.readline().strip())

@@ -17,7 +17,7 @@ has CUT DOWN LOCK HOLD before OPEN, and UP after GO.
 The next phase is sent when every node has said yes to the last one. Any "no", a node that is lost, or a
 deadline ends the operation: every node gets ABORT.
 
-Invariants, which `tests/coordinator/protocol/test_barrier.py` tries to break:
+Invariants, which `tests/unit/coordinator/protocol/test_barrier.py` tries to break:
 
 1. A take is committed only if the tree of every node stayed paused, without a gap, from before the first
    SHADOW until every node had made its shadows. What one rank sent after that is in nobody's snapshot.

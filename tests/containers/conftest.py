@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.containers.runtimes import Bubblewrap, Containerd, Podman
+from tests.support.containers.runtimes import Bubblewrap, Containerd, Podman
 
 
 @pytest.fixture

@@ -8,11 +8,11 @@ import pytest
 
 from cw_snapshot.snapshot.files.container import areas, changes_take
 from cw_snapshot.snapshot.files.container.changes_format import LIST
-from tests.containers.changes import sh, start, take
-from tests.containers.hooks import LIBRARIES, like_nvidia
-from tests.containers.runtimes import Podman
-from tests.containers.standbys import Agent, counts
-from tests.engine import COUNTER, Engine
+from tests.support.containers.changes import sh, start, take
+from tests.support.containers.hooks import LIBRARIES, like_nvidia
+from tests.support.containers.runtimes import Podman
+from tests.support.containers.standbys import Agent, counts
+from tests.support.engine import COUNTER, Engine
 
 pytestmark = pytest.mark.root
 

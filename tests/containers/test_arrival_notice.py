@@ -11,12 +11,12 @@ import sys
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
-from tests.containers.moves import MovingPods
-from tests.engine import eventually
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.lab.faulty import FAULTS
-from tests.root.kill_table import stopped
+from tests.support.containers.moves import MovingPods
+from tests.support.engine import eventually
+from tests.support.lab.cluster import EXCHANGE
+from tests.support.lab.faulty import FAULTS
+from tests.support.root.kill_table import stopped
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(400)]
 

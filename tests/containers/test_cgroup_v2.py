@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import mounts, procfs
-from tests.containers.entering import PAIR, WAITS, counts, into, place, start
-from tests.containers.runtimes import Podman
-from tests.engine import COMMAND, Engine, eventually
+from tests.support.containers.entering import PAIR, WAITS, counts, into, place, start
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import COMMAND, Engine, eventually
 
 pytestmark = pytest.mark.root
 

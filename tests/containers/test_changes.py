@@ -17,8 +17,8 @@ from cw_snapshot.snapshot.files.restore.comparison import decide_all
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.findings import refusals
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, resolve, stat_path
-from tests.containers.changes import root_of, sh, start, take
-from tests.containers.runtimes import Bubblewrap, Podman
+from tests.support.containers.changes import root_of, sh, start, take
+from tests.support.containers.runtimes import Bubblewrap, Podman
 
 pytestmark = pytest.mark.root
 

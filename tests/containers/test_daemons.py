@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.runtimes import lookup
-from tests.containers.entering import WAITS, into, start
-from tests.daemons import ask, collector
-from tests.engine import Engine
+from tests.support.containers.entering import WAITS, into, start
+from tests.support.daemons import ask, collector
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

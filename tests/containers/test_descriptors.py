@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.runtimes import lookup
-from tests.containers.entering import WAITS, into, start
-from tests.containers.runtimes import Podman
-from tests.engine import Engine, eventually
-from tests.jobs.descriptors import TAKEN
-from tests.surroundings import CHANGES
+from tests.support.containers.entering import WAITS, into, start
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import Engine, eventually
+from tests.support.jobs.descriptors import TAKEN
+from tests.support.surroundings import CHANGES
 
 pytestmark = pytest.mark.root
 

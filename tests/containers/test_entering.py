@@ -20,14 +20,14 @@ from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.restore.target import ContainerTarget, PlaceholderUnusableError
 from cw_snapshot.snapshot.runtimes import lookup
-from tests import fake_gpu
-from tests.build import compile_c
-from tests.containers.entering import PAIR, WAITS, counts, into, place, save, start, taking
-from tests.containers.image import OTHER_IMAGE
-from tests.containers.runtimes import Box, Bubblewrap, Podman, as_user, sandbox
-from tests.engine import COMMAND, COUNTER, Engine, alive, eventually, whole_lines
-from tests.root.kill_table import DIE, die, sockets_in_repair, zombies
-from tests.root.repair import MID_FORK, SPARSE
+from tests.support import fake_gpu
+from tests.support.build import compile_c
+from tests.support.containers.entering import PAIR, WAITS, counts, into, place, save, start, taking
+from tests.support.containers.image import OTHER_IMAGE
+from tests.support.containers.runtimes import Box, Bubblewrap, Podman, as_user, sandbox
+from tests.support.engine import COMMAND, COUNTER, Engine, alive, eventually, whole_lines
+from tests.support.root.kill_table import DIE, die, sockets_in_repair, zombies
+from tests.support.root.repair import MID_FORK, SPARSE
 
 pytestmark = pytest.mark.root
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.engine import eventually
+from tests.support.engine import eventually
 
 pytestmark = pytest.mark.root
 

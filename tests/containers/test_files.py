@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.entering import WAITS, counts, into, save, start, taking
-from tests.containers.runtimes import Box, Bubblewrap, Podman
-from tests.engine import Engine
+from tests.support.containers.entering import WAITS, counts, into, save, start, taking
+from tests.support.containers.runtimes import Box, Bubblewrap, Podman
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

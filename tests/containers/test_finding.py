@@ -9,9 +9,9 @@ import pytest
 from cw_snapshot.snapshot.kernel import cgroups, procfs, tree
 from cw_snapshot.snapshot.runtimes import bundles, lookup
 from cw_snapshot.snapshot.runtimes.container import Volume
-from tests.containers.image import IMAGE, OTHER_IMAGE, root
-from tests.containers.runtimes import as_user
-from tests.engine import eventually
+from tests.support.containers.image import IMAGE, OTHER_IMAGE, root
+from tests.support.containers.runtimes import as_user
+from tests.support.engine import eventually
 
 pytestmark = pytest.mark.root
 IDLE = ["sh", "-c", "echo ready; exec sleep infinity"]

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests import fake_gpu, real_nccl
-from tests.containers.gpu_migration import WAIT, Sums, make, waiting
-from tests.containers.gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
-from tests.containers.runtimes import Box
-from tests.engine import losses
-from tests.lab.cluster import by_step
 from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
+from tests.support import fake_gpu, real_nccl
+from tests.support.containers.gpu_migration import WAIT, Sums, make, waiting
+from tests.support.containers.gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
+from tests.support.containers.runtimes import Box
+from tests.support.engine import losses
+from tests.support.lab.cluster import by_step
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu, fake_nccl, real_nccl
-from tests.containers.gpu_migration import WAIT, Sums, make, waiting
-from tests.containers.gpu_training import rank_in
-from tests.containers.rdma_names import FILE
 from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
-from tests.snapshot.gpu_rdma import lay_out_class
+from tests.support import fake_gpu, fake_nccl, real_nccl
+from tests.support.containers.gpu_migration import WAIT, Sums, make, waiting
+from tests.support.containers.gpu_training import rank_in
+from tests.support.containers.rdma_names import FILE
+from tests.support.snapshot.gpu_rdma import lay_out_class
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, real_nccl.needed]
 

@@ -13,17 +13,10 @@ import signal
 import pytest
 
 from cw_snapshot.snapshot.kernel import tree
-from tests import fake_gpu
-from tests.containers.gpu_training import (
-    EPOCH_STEPS,
-    WORKERS,
-    Training,
-    gpus_of,
-    mapped,
-    rank_in,
-)
-from tests.engine import eventually, losses
 from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
+from tests.support import fake_gpu
+from tests.support.containers.gpu_training import EPOCH_STEPS, WORKERS, Training, gpus_of, mapped, rank_in
+from tests.support.engine import eventually, losses
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

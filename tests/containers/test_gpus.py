@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu
-from tests.containers.runtimes import Box, Podman
-from tests.engine import Engine, eventually, whole_lines
-from tests.fake_gpu import Machine, uuid
+from tests.support import fake_gpu
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import Engine, eventually, whole_lines
+from tests.support.fake_gpu import Machine, uuid
 
 pytestmark = pytest.mark.root
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from tests.containers.lost_nodes import Ranks
-from tests.containers.standbys import COUNT, counts
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.lab.healing import Runner
+from tests.support.containers.lost_nodes import Ranks
+from tests.support.containers.standbys import COUNT, counts
+from tests.support.lab.healing import Runner
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.runtimes import Runtime
-from tests.containers.standbys import COUNT, Agent, counts
-from tests.engine import COMMAND, Engine
-from tests.users import with_odd_values
+from tests.support.containers.runtimes import Runtime
+from tests.support.containers.standbys import COUNT, Agent, counts
+from tests.support.engine import COMMAND, Engine
+from tests.support.users import with_odd_values
 
 pytestmark = pytest.mark.root
 

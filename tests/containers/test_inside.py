@@ -10,9 +10,9 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.runtimes import lookup
-from tests.containers.runtimes import Box, Podman
-from tests.engine import COMMAND, COUNTER, Engine, consecutive, eventually, whole_lines
 from tests.install.roots import run
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import COMMAND, COUNTER, Engine, consecutive, eventually, whole_lines
 
 pytestmark = pytest.mark.root
 THREE = "--cap-add=SYS_ADMIN,SYS_PTRACE,NET_ADMIN"

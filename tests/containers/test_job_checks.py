@@ -7,10 +7,10 @@ import signal
 
 import pytest
 
-from tests import job_checks
-from tests.containers.standbys import Agent
-from tests.engine import eventually
-from tests.job_checks import OFTEN, TOGGLING, TRACED, WITHDRAWN, processes, toggle
+from tests.support import job_checks
+from tests.support.containers.standbys import Agent
+from tests.support.engine import eventually
+from tests.support.job_checks import OFTEN, TOGGLING, TRACED, WITHDRAWN, processes, toggle
 
 pytestmark = pytest.mark.root
 

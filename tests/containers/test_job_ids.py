@@ -9,9 +9,9 @@ import pytest
 
 from cw_snapshot.storage.catalog.bad_marks import mark_bad
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.containers.standbys import Agent
-from tests.engine import Engine
-from tests.users import Users, trail
+from tests.support.containers.standbys import Agent
+from tests.support.engine import Engine
+from tests.support.users import Users, trail
 
 pytestmark = pytest.mark.root
 NOBODY, DAEMON = (pwd.getpwnam(name).pw_uid for name in ("nobody", "daemon"))

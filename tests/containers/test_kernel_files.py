@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import eventually
-from tests.root.kernel_files import HOLDER, assert_own_files
+from tests.support.engine import eventually
+from tests.support.root.kernel_files import HOLDER, assert_own_files
 
 pytestmark = pytest.mark.root
 V1 = Path("/sys/fs/cgroup/memory").exists()

@@ -22,9 +22,9 @@ from cw_snapshot.snapshot.preflight.machine import machine_checks
 from cw_snapshot.snapshot.preflight.start import start_checks as start_rules
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
-from tests.containers.entering import WAITS, counts, into, save, start
-from tests.containers.runtimes import Box, Podman
-from tests.engine import COMMAND, COUNTER, Engine
+from tests.support.containers.entering import WAITS, counts, into, save, start
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import COMMAND, COUNTER, Engine
 
 pytestmark = pytest.mark.root
 

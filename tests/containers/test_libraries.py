@@ -13,11 +13,11 @@ from cw_snapshot.snapshot.files.library_builds import LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
-from tests.containers.hooks import like_nvidia
-from tests.containers.runtimes import Box, Podman
-from tests.containers.standbys import Agent, counts, numbers
-from tests.engine import Engine
 from tests.release.installation import Installation, build_release
+from tests.support.containers.hooks import like_nvidia
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.containers.standbys import Agent, counts, numbers
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

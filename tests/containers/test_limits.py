@@ -10,10 +10,10 @@ import pytest
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
-from tests.containers.entering import WAITS, counts, into, save, start
-from tests.containers.runtimes import Podman
-from tests.engine import COUNTER, Engine
-from tests.groups import oom_kills
+from tests.support.containers.entering import WAITS, counts, into, save, start
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import COUNTER, Engine
+from tests.support.groups import oom_kills
 
 pytestmark = pytest.mark.root
 

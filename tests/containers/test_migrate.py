@@ -8,12 +8,12 @@ import signal
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.containers.image import JOBS
-from tests.containers.moves import MovingPods
-from tests.containers.pods import NOTICE
-from tests.containers.standbys import counts
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.image import JOBS
+from tests.support.containers.moves import MovingPods
+from tests.support.containers.pods import NOTICE
+from tests.support.containers.standbys import counts
+from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

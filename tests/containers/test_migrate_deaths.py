@@ -16,13 +16,13 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION
 from cw_snapshot.lab import namespaces
-from tests.containers.moves import MovingPods
-from tests.containers.runtimes import Box
-from tests.engine import eventually, losses
-from tests.lab.cluster import EXCHANGE, is_spawner
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.lab.faulty import FAULTS
-from tests.root.kill_table import stopped
+from tests.support.containers.moves import MovingPods
+from tests.support.containers.runtimes import Box
+from tests.support.engine import eventually, losses
+from tests.support.lab.cluster import EXCHANGE, is_spawner
+from tests.support.lab.faulty import FAULTS
+from tests.support.root.kill_table import stopped
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(1800)]
 

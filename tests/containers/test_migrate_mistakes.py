@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.containers.image import JOBS
-from tests.containers.moves import MovingPods
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab  # noqa: F401
+from tests.support.containers.image import JOBS
+from tests.support.containers.moves import MovingPods
+from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 

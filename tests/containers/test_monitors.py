@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import nccl_library
-from tests import fake_gpu
-from tests.containers.runtimes import Box, Podman
-from tests.engine import Engine
-from tests.fake_gpu import Machine, uuid
-from tests.monitors import programs
+from tests.support import fake_gpu
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import Engine
+from tests.support.fake_gpu import Machine, uuid
+from tests.support.monitors import programs
 
 pytestmark = pytest.mark.root
 

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from cw_snapshot.coordinator.records.directory import job_lock
-from tests.containers.runtimes import Runtime
-from tests.containers.standbys import COUNT, Agent, counts
-from tests.engine import Engine
-from tests.users import Users, trail
+from tests.support.containers.runtimes import Runtime
+from tests.support.containers.standbys import COUNT, Agent, counts
+from tests.support.engine import Engine
+from tests.support.users import Users, trail
 
 pytestmark = pytest.mark.root
 

@@ -6,10 +6,10 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.leases import lease_status
-from tests.containers.lost_nodes import Ranks
-from tests.containers.standbys import COUNT, counts
-from tests.engine import eventually
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.lost_nodes import Ranks
+from tests.support.containers.standbys import COUNT, counts
+from tests.support.engine import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.containers.entering import counts, start
-from tests.containers.runtimes import Podman
-from tests.engine import COUNTER, Engine
+from tests.support.containers.entering import counts, start
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import COUNTER, Engine
 
 pytestmark = pytest.mark.root
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu
-from tests.containers.rdma_names import FILE
-from tests.containers.runtimes import Box, Podman
-from tests.engine import Engine, eventually, whole_lines
-from tests.snapshot.gpu_rdma import lay_out_class
+from tests.support import fake_gpu
+from tests.support.containers.rdma_names import FILE
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import Engine, eventually, whole_lines
+from tests.support.snapshot.gpu_rdma import lay_out_class
 
 pytestmark = pytest.mark.root
 

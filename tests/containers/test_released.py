@@ -10,17 +10,17 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.lab import namespaces
-from tests.containers.image import JOBS
-from tests.containers.moves import MovingPods
-from tests.containers.pods import NOTICE
-from tests.containers.runtimes import Box
-from tests.containers.standbys import COUNT, counts
-from tests.engine import eventually
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.lab.faulty import FAULTS
 from tests.release.conftest import second  # noqa: F401
 from tests.release.installation import TODAY, Command, Installation
+from tests.support.containers.image import JOBS
+from tests.support.containers.moves import MovingPods
+from tests.support.containers.pods import NOTICE
+from tests.support.containers.runtimes import Box
+from tests.support.containers.standbys import COUNT, counts
+from tests.support.engine import eventually
+from tests.support.lab.cluster import EXCHANGE
+from tests.support.lab.faulty import FAULTS
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
 

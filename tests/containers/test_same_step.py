@@ -11,12 +11,12 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.records.jobs.standbys import pid_of
-from tests.containers.image import with_torch
-from tests.containers.lost_nodes import Ranks
-from tests.containers.runtimes import Box
-from tests.engine import eventually
-from tests.lab.cluster import TRAINING
 from tests.lab.conftest import make_lab, undisturbed_training  # noqa: F401
+from tests.support.containers.image import with_torch
+from tests.support.containers.lost_nodes import Ranks
+from tests.support.containers.runtimes import Box
+from tests.support.engine import eventually
+from tests.support.lab.cluster import TRAINING
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(600)]
 

@@ -11,12 +11,12 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs
-from tests.containers.rootless import USER, front
-from tests.containers.runtimes import Runtime
-from tests.containers.standbys import COUNT, Agent
-from tests.engine import Engine, alive, consecutive, eventually
-from tests.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
-from tests.slurm import Slurm
+from tests.support.containers.rootless import USER, front
+from tests.support.containers.runtimes import Runtime
+from tests.support.containers.standbys import COUNT, Agent
+from tests.support.engine import Engine, alive, consecutive, eventually
+from tests.support.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
+from tests.support.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

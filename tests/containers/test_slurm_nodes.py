@@ -18,16 +18,16 @@ import pytest
 from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.snapshot.kernel import procfs
-from tests.containers.image import JOBS, with_torch
-from tests.containers.pods import Pods
-from tests.containers.rootless import USER, front
-from tests.containers.runtimes import Runtime
-from tests.engine import alive, eventually, losses
-from tests.lab.cluster import EXCHANGE, TRAINING
 from tests.lab.conftest import make_lab, undisturbed, undisturbed_training  # noqa: F401
-from tests.lab.healing import Runner
-from tests.lab.slurm import PAGE, start_now
-from tests.slurm import Slurm
+from tests.support.containers.image import JOBS, with_torch
+from tests.support.containers.pods import Pods
+from tests.support.containers.rootless import USER, front
+from tests.support.containers.runtimes import Runtime
+from tests.support.engine import alive, eventually, losses
+from tests.support.lab.cluster import EXCHANGE, TRAINING
+from tests.support.lab.healing import Runner
+from tests.support.lab.slurm import PAGE, start_now
+from tests.support.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -9,11 +9,11 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.standbys import destinations_for, waiting_standbys
-from tests.containers.pods import NOTICE, Pods
-from tests.containers.standbys import COUNT, counts, numbers
-from tests.engine import eventually
-from tests.lab.cluster import EXCHANGE
 from tests.lab.conftest import make_lab  # noqa: F401
+from tests.support.containers.pods import NOTICE, Pods
+from tests.support.containers.standbys import COUNT, counts, numbers
+from tests.support.engine import eventually
+from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

@@ -11,9 +11,9 @@ import time
 import pytest
 
 from cw_snapshot.snapshot.kernel import tree
-from tests.containers.image import OTHER_IMAGE
-from tests.containers.standbys import COUNT, Agent, counts, numbers
-from tests.engine import COUNTER, eventually
+from tests.support.containers.image import OTHER_IMAGE
+from tests.support.containers.standbys import COUNT, Agent, counts, numbers
+from tests.support.engine import COUNTER, eventually
 
 pytestmark = pytest.mark.root
 

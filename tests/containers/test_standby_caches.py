@@ -9,13 +9,13 @@ import signal
 import pytest
 
 from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_recoverable
-from tests.containers.lost_nodes import Ranks
-from tests.containers.pods import NOTICE
-from tests.containers.standbys import COUNT, counts, numbers
-from tests.engine import eventually
-from tests.lab.caches import cache_of, slow_store, store_away
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.lost_nodes import Ranks
+from tests.support.containers.pods import NOTICE
+from tests.support.containers.standbys import COUNT, counts, numbers
+from tests.support.engine import eventually
+from tests.support.lab.caches import cache_of, slow_store, store_away
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

@@ -13,8 +13,8 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
 from cw_snapshot.snapshot.kernel import tree
-from tests.containers.standbys import COUNT, Agent, counts, numbers
-from tests.engine import alive, eventually
+from tests.support.containers.standbys import COUNT, Agent, counts, numbers
+from tests.support.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 
@@ -28,7 +28,8 @@ class Trial:
     def __init__(self, engine, podman, victim):
         self.engine, self.podman, self.victim, self.fault = engine, podman, victim, engine.folder / "fault"
         self.agent = Agent(
-            engine, program=[sys.executable, Path(__file__).with_name("struck.py"), self.fault]
+            engine,
+            program=[sys.executable, Path(__file__).parents[1] / "support/containers/struck.py", self.fault],
         )
         self.command = [*COUNT, secrets.token_hex()]
 

@@ -7,10 +7,10 @@ import signal
 
 import pytest
 
-from tests.containers.pods import NOTICE
-from tests.containers.standby_nodes import pods
-from tests.containers.standbys import COUNT, counts
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.pods import NOTICE
+from tests.support.containers.standby_nodes import pods
+from tests.support.containers.standbys import COUNT, counts
 
 __all__ = ["pods"]  # fixtures
 

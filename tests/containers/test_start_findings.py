@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests import fake_gpu
-from tests.containers.standby_nodes import pods  # noqa: F401
-from tests.containers.standbys import COUNT, Agent, counts, numbers
 from tests.lab.conftest import make_lab  # noqa: F401
+from tests.support import fake_gpu
+from tests.support.containers.standby_nodes import pods  # noqa: F401
+from tests.support.containers.standbys import COUNT, Agent, counts, numbers
 
 pytestmark = pytest.mark.root
 

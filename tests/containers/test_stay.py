@@ -9,9 +9,9 @@ from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.rollback_trees import describe
-from tests.containers.lost_nodes import Ranks
-from tests.engine import eventually
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.lost_nodes import Ranks
+from tests.support.engine import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

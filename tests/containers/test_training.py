@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import cgroups, procfs, tree
-from tests.containers.image import JOBS, with_torch
-from tests.containers.runtimes import Box, Podman
-from tests.engine import alive, eventually, losses, warnings_in
 from tests.root.conftest import TRAINING, compare, undisturbed  # noqa: F401 - a fixture
+from tests.support.containers.image import JOBS, with_torch
+from tests.support.containers.runtimes import Box, Podman
+from tests.support.engine import alive, eventually, losses, warnings_in
 
 pytestmark = pytest.mark.root
 OPTIONS = ("--out", "/data/out", "--slow-while", "/data/slow")

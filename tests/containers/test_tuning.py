@@ -7,10 +7,10 @@ import os
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.containers.entering import WAITS, counts, into, save, start
-from tests.containers.runtimes import Podman
-from tests.engine import COUNTER, Engine, eventually
-from tests.root.tuning import CPUS, allocation
+from tests.support.containers.entering import WAITS, counts, into, save, start
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import COUNTER, Engine, eventually
+from tests.support.root.tuning import CPUS, allocation
 
 pytestmark = pytest.mark.root
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests.build import WARNINGS, compile_c
-from tests.shared import shared
+from tests.support.build import WARNINGS, compile_c
+from tests.support.shared import shared
 
 SOURCES = Path(__file__).parents[2] / "native/criu_cow"
 HERE = Path(__file__).parent

@@ -15,7 +15,7 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowKeeper
-from tests.engine import alive, eventually
+from tests.support.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 

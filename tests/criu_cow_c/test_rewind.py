@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal
-from tests.engine import eventually, whole_lines
+from tests.support.engine import eventually, whole_lines
 
 EINTR = (1 << 64) - errno.EINTR
 FOREVER = 0xFFFFFFFF

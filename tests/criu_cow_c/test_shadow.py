@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
     ShadowState,
     ShadowStep,
 )
-from tests.engine import alive, eventually
+from tests.support.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 

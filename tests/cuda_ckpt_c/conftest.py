@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests import fake_gpu
-from tests.build import compile_c
 from tests.criu_cow_c.conftest import SANITIZERS
-from tests.engine import eventually
-from tests.shared import shared
+from tests.support import fake_gpu
+from tests.support.build import compile_c
+from tests.support.engine import eventually
+from tests.support.shared import shared
 
 PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c", "arenas.c")
 

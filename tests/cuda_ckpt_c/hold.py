@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests import fake_gpu
-from tests.engine import eventually
-from tests.fake_gpu import Job
+from tests.support import fake_gpu
+from tests.support.engine import eventually
+from tests.support.fake_gpu import Job
 
 LIMIT = 60000
 """Milliseconds for what is to succeed; what is to be late gets `SHORT`."""

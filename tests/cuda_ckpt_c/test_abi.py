@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.build import compile_c
-from tests.fake_gpu import SOURCES
+from tests.support.build import compile_c
+from tests.support.fake_gpu import SOURCES
 
 LAYOUT = """
 cw_lock_args size 64

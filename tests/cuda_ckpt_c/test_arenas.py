@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, attribute_to_job
 from cw_snapshot.snapshot.kernel import procfs
 from tests.cuda_ckpt_c.hold import computes_on
-from tests.fake_gpu import GPU, KIB, OTHER_GPU, Job
+from tests.support.fake_gpu import GPU, KIB, OTHER_GPU, Job
 
 pytestmark = pytest.mark.root
 

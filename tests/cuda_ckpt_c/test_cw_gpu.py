@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests import fake_gpu
 from tests.cuda_ckpt_c.hold import LIMIT, PATIENT, SHORT, Hold, call, computes_on
-from tests.engine import eventually
-from tests.fake_gpu import GPU, OTHER_GPU, Job
+from tests.support import fake_gpu
+from tests.support.engine import eventually
+from tests.support.fake_gpu import GPU, OTHER_GPU, Job
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests import real_nccl
 from tests.cuda_ckpt_c.hold import SHORT, call
+from tests.support import real_nccl
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120), real_nccl.needed]
 

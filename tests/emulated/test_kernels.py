@@ -9,7 +9,7 @@ import pytest
 from tests.emulated import machine
 from tests.emulated.conftest import HERE, Files
 from tests.emulated.debian import KERNELS
-from tests.emulated.kernels import MODULES
+from tests.support.emulated.kernels import MODULES
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 

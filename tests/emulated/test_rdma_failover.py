@@ -19,7 +19,7 @@ from benchmarks import net_chaos
 from cw_snapshot.snapshot.native import net_plugin
 from tests.emulated import debian, machine
 from tests.emulated.conftest import HERE, Files
-from tests.emulated.kernels import MODULES as FOR_CRIU
+from tests.support.emulated.kernels import MODULES as FOR_CRIU
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

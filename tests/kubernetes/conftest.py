@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.kubernetes import images
-from tests.kubernetes.api_server import ApiServer, api_server
-from tests.kubernetes.cluster import NODES, Kubernetes, running
-from tests.kubernetes.deployment import Tenant, deploy
+from tests.support.kubernetes import images
+from tests.support.kubernetes.api_server import ApiServer, api_server
+from tests.support.kubernetes.cluster import NODES, Kubernetes, running
+from tests.support.kubernetes.deployment import Tenant, deploy
 
 
 @pytest.fixture(scope="package")

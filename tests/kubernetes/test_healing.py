@@ -17,8 +17,8 @@ import yaml
 
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import CONTROLLER, INDEX
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, OUT_OF_SERVICE
-from tests.kubernetes.cluster import NODES, Kubernetes, until
-from tests.kubernetes.deployment import (
+from tests.support.kubernetes.cluster import NODES, Kubernetes, until
+from tests.support.kubernetes.deployment import (
     DEPLOY,
     Tenant,
     deploy,
@@ -29,7 +29,7 @@ from tests.kubernetes.deployment import (
     sensors,
     wait_for_agents,
 )
-from tests.kubernetes.pods import APART, NewTenant, node_of, undisturbed
+from tests.support.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
 RIGHTS = DEPLOY / "healing/rbac.yaml"

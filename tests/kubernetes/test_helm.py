@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.kubernetes.api_server import api_server
-from tests.kubernetes.cluster import PROGRAMS
+from tests.support.kubernetes.api_server import api_server
+from tests.support.kubernetes.cluster import PROGRAMS
 
 pytestmark = pytest.mark.slow
 

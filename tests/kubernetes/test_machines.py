@@ -12,8 +12,6 @@ import pytest
 
 from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
 from cw_snapshot.lab.labs import Lab
-from tests.engine import Engine
-from tests.kubernetes.api_server import ApiServer
 from tests.lab import (
     conftest,
     test_several_runners,
@@ -22,6 +20,8 @@ from tests.lab import (
     test_spares,
 )
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine
+from tests.support.kubernetes.api_server import ApiServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 make_plain_lab, machines, undisturbed = conftest.make_lab, conftest.machines, conftest.undisturbed

@@ -17,9 +17,9 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_release import ReleasedPod
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, pod_path, taints_of
-from tests.kubernetes.api_server import ApiServer
-from tests.kubernetes.cluster import until
-from tests.kubernetes.deployment import DEPLOY
+from tests.support.kubernetes.api_server import ApiServer
+from tests.support.kubernetes.cluster import until
+from tests.support.kubernetes.deployment import DEPLOY
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.records.store.interface import StoreConflictError
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentError
 from cw_snapshot.lab import certificates
-from tests.kubernetes.api_server import ApiServer
+from tests.support.kubernetes.api_server import ApiServer
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ import yaml
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.store.kubernetes.objects import object_name
 from cw_snapshot.snapshot.kernel import procfs
-from tests.kubernetes import images
-from tests.kubernetes.cluster import Kubernetes, until
-from tests.kubernetes.deployment import (
+from tests.support.kubernetes import images
+from tests.support.kubernetes.cluster import Kubernetes, until
+from tests.support.kubernetes.deployment import (
     Tenant,
     deploy,
     host_folders,
@@ -27,7 +27,7 @@ from tests.kubernetes.deployment import (
     on_node,
     wait_for_agents,
 )
-from tests.kubernetes.pods import APART, NewTenant, node_of, undisturbed
+from tests.support.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kubernetes.cluster import PROGRAMS
 from tests.release import Release, chart, releases_with
+from tests.support.kubernetes.cluster import PROGRAMS
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,9 @@ from cw_snapshot.coordinator.records.store.interface import (
 )
 from cw_snapshot.coordinator.records.store.kubernetes import holds, objects
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
-from tests.coordinator.cluster_store.contract import SharedStoreContract
-from tests.engine import eventually
-from tests.kubernetes.api_server import ApiServer
+from tests.support.coordinator.contract import SharedStoreContract
+from tests.support.engine import eventually
+from tests.support.kubernetes.api_server import ApiServer
 
 pytestmark = pytest.mark.slow
 

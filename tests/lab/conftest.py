@@ -13,9 +13,9 @@ import pytest
 
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.labs import Lab, LabNotFoundError
-from tests.engine import Engine
-from tests.lab.cluster import EXCHANGE, TRAINING, Cluster, Program, by_step
-from tests.shared import shared
+from tests.support.engine import Engine
+from tests.support.lab.cluster import EXCHANGE, TRAINING, Cluster, Program, by_step
+from tests.support.shared import shared
 
 MakeLab = Callable[..., Lab]
 Losses = dict[int, dict[str, str]]

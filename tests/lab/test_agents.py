@@ -30,9 +30,9 @@ from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker
-from tests.engine import eventually
-from tests.lab.agents import refused
 from tests.lab.conftest import MakeLab
+from tests.support.engine import eventually
+from tests.support.lab.agents import refused
 
 pytestmark = [pytest.mark.lab]
 

@@ -11,10 +11,10 @@ import pytest
 
 from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
-from tests.engine import Engine, eventually
-from tests.lab.cluster import TRAINING, Cluster
-from tests.lab.runners import Runners
-from tests.lab.slow_ranks import ONE_RANK, PROFILED
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import TRAINING, Cluster
+from tests.support.lab.runners import Runners
+from tests.support.lab.slow_ranks import ONE_RANK, PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 ALWAYS = ("network", "probe", "--always", "--nics", "eth")

@@ -9,8 +9,8 @@ from itertools import cycle, islice, pairwise
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.calls import PROGRAM, RATE, Calls
-from tests.engine import eventually
+from tests.support.calls import PROGRAM, RATE, Calls
+from tests.support.engine import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

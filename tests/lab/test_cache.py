@@ -11,17 +11,11 @@ import pytest
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
 from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
 from cw_snapshot.coordinator.config.settings import load_settings
-from tests.engine import Engine
-from tests.lab.cache import ONE_EACH, read_from, roll_back
-from tests.lab.caches import (
-    cache_of,
-    cached_cluster,
-    slow_store,
-    store_away,
-    take_until_recoverable,
-)
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine
+from tests.support.lab.cache import ONE_EACH, read_from, roll_back
+from tests.support.lab.caches import cache_of, cached_cluster, slow_store, store_away, take_until_recoverable
+from tests.support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

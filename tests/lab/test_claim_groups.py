@@ -12,8 +12,8 @@ import pytest
 
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.labs import Lab
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.lab
 

@@ -15,9 +15,9 @@ import pytest
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.lab import labs, namespaces
-from tests.engine import Engine, eventually
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab, undisturbed_losses
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -22,10 +22,10 @@ from cw_snapshot.lab import agents, certificates, host_names, namespaces
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
-from tests import slurm
-from tests.engine import COMMAND, COUNTER, Done, Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.prefork import forked
+from tests.support import slurm
+from tests.support.engine import COMMAND, COUNTER, Done, Engine, eventually
+from tests.support.prefork import forked
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -24,11 +24,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.build import JOBS
-from tests.engine import Engine, eventually, losses, steps
-from tests.lab.cluster import Cluster, by_step
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.runners import Runners
+from tests.support.build import JOBS
+from tests.support.engine import Engine, eventually, losses, steps
+from tests.support.lab.cluster import Cluster, by_step
+from tests.support.lab.runners import Runners
 
 PROGRAM = JOBS / "redial.py"
 RULES = (

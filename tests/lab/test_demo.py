@@ -14,7 +14,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from cw_snapshot.lab import labs
-from tests.engine import warnings_in
+from tests.support.engine import warnings_in
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

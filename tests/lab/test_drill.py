@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from tests.engine import COUNTER, Engine, consecutive, eventually
 from tests.lab.conftest import MakeLab
-from tests.users import trail
+from tests.support.engine import COUNTER, Engine, consecutive, eventually
+from tests.support.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

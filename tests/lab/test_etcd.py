@@ -14,8 +14,8 @@ from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreacha
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.etcd import EtcdMissingError
-from tests.engine import Engine, alive, eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, alive, eventually
 
 pytestmark = pytest.mark.lab
 _WRITE = """

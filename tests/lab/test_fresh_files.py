@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.engine import consecutive, eventually
-from tests.root.written_files import FRESH_FILES, segments  # noqa: F401
+from tests.support.engine import consecutive, eventually
+from tests.support.root.written_files import FRESH_FILES, segments  # noqa: F401
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

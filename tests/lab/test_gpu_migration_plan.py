@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.fake_gpu import GPU, OTHER_GPU
-from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
-from tests.lab.healing import Runner
+from tests.support.fake_gpu import GPU, OTHER_GPU
+from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
+from tests.support.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -1,4 +1,4 @@
-"""A job on the GPUs of several nodes, with a stand-in for the driver (tests/fake_gpu.py)."""
+"""A job on the GPUs of several nodes, with a stand-in for the driver (tests/support/fake_gpu/__init__.py)."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu
-from tests.engine import Engine, eventually, whole_lines
-from tests.fake_gpu import GPU, KIB
 from tests.lab.conftest import MakeLab
-from tests.lab.faulty import Faulty
+from tests.support import fake_gpu
+from tests.support.engine import Engine, eventually, whole_lines
+from tests.support.fake_gpu import GPU, KIB
+from tests.support.lab.faulty import Faulty
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces, network
-from tests.build import JOBS
-from tests.coordinator.policy.health_issues import build_nvml
-from tests.engine import Engine, eventually
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.healing import ONE_RANK, Runner
-from tests.lab.slow_ranks import PROFILED
+from tests.support.build import JOBS
+from tests.support.coordinator.health_issues import build_nvml
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import EXCHANGE, Cluster
+from tests.support.lab.healing import ONE_RANK, Runner
+from tests.support.lab.slow_ranks import PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 PATIENT = ("--max-pause", "60s")

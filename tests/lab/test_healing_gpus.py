@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.coordinator.policy.health_issues import build_nvml
-from tests.lab.cluster import by_step
-from tests.lab.healing import ONE_RANK, Runner
-from tests.lab.nccl_torch import JOB, Training, job  # noqa: F401
+from tests.support.coordinator.health_issues import build_nvml
+from tests.support.lab.cluster import by_step
+from tests.support.lab.healing import ONE_RANK, Runner
+from tests.support.lab.nccl_torch import JOB, Training, job  # noqa: F401
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

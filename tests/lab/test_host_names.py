@@ -8,8 +8,8 @@ import pytest
 
 from cw_snapshot.lab.host_names import hosts_file
 from cw_snapshot.lab.topology import LabTopology
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
 
 
 def test_the_names_of_nodes_win_over_the_machine_s() -> None:

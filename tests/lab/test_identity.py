@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.engine import COMMAND, Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.users import PROBE, with_odd_values
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.users import PROBE, with_odd_values
 
 pytestmark = pytest.mark.lab
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from tests import job_checks
-from tests.engine import COMMAND, Engine, eventually
-from tests.job_checks import OFTEN, TOGGLING, TRACED, toggle
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import MakeLab
+from tests.support import job_checks
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.job_checks import OFTEN, TOGGLING, TRACED, toggle
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 

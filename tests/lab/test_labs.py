@@ -17,8 +17,8 @@ import pytest
 from cw_snapshot.lab import labs, namespaces, network
 from cw_snapshot.lab.labs import Lab, LabDiffersError, LabNodeNotFoundError, LabNotFoundError
 from cw_snapshot.lab.network import LinkState, NoSuchNicError
-from tests.engine import eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import eventually
 
 pytestmark = [pytest.mark.lab]
 

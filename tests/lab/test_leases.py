@@ -24,10 +24,10 @@ from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, now_te
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, alive, eventually
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
-from tests.lab.faulty import FAULTS
+from tests.support.engine import Engine, alive, eventually
+from tests.support.lab.cluster import Cluster
+from tests.support.lab.faulty import FAULTS
 
 pytestmark = pytest.mark.lab
 TERM, LONG = timedelta(seconds=15), timedelta(minutes=10)

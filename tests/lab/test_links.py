@@ -14,9 +14,9 @@ from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.lab.links import links, talk
+from tests.support.engine import Engine, eventually
+from tests.support.lab.links import links, talk
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -8,12 +8,12 @@ import pytest
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
-from tests.engine import eventually
-from tests.lab.cluster import Cluster
+from tests.support.engine import eventually
+from tests.support.lab.cluster import Cluster
 
 pytestmark = pytest.mark.lab
 
-JOB = [sys.executable, "-u", Path(__file__).parents[1] / "jobs" / "connections.py"]
+JOB = [sys.executable, "-u", Path(__file__).parents[1] / "support/jobs/connections.py"]
 
 
 def goes_on(cluster: Cluster) -> None:

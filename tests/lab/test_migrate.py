@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
 from tests.lab.conftest import undisturbed_losses
-from tests.lab.migrate import RANKS, assert_no_step_twice
-from tests.lab.traffic import Talk
+from tests.support.lab.cluster import EXCHANGE, TRAINING, Cluster
+from tests.support.lab.migrate import RANKS, assert_no_step_twice
+from tests.support.lab.traffic import Talk
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(600)]
 

@@ -13,10 +13,10 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import eventually
-from tests.lab.faulty import Faulty
-from tests.lab.migrate import RANKS, assert_no_step_twice
-from tests.root.kill_table import stopped
+from tests.support.engine import eventually
+from tests.support.lab.faulty import Faulty
+from tests.support.lab.migrate import RANKS, assert_no_step_twice
+from tests.support.root.kill_table import stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -1,4 +1,4 @@
-"""An exact job over NCCL migrates with its GPUs (tests/fake_nccl/harness.py). n3 has another GPU."""
+"""An exact job over NCCL migrates with its GPUs (tests/support/fake_nccl/harness.py). n3 has another GPU."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 from cw_snapshot.coordinator.protocol.barrier import GPU_MIGRATION
 from cw_snapshot.lab import agents
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
-from tests import real_nccl
-from tests.fake_gpu import OTHER_GPU
-from tests.fake_nccl.harness import NcclJob, slow
-from tests.lab.faulty import Faulty
-from tests.lab.migrate_gpu import gpu_memory, job, move, nodes, words
+from tests.support import real_nccl
+from tests.support.fake_gpu import OTHER_GPU
+from tests.support.fake_nccl.harness import NcclJob, slow
+from tests.support.lab.faulty import Faulty
+from tests.support.lab.migrate_gpu import gpu_memory, job, move, nodes, words
 
 __all__ = ["job", "nodes"]  # fixtures
 

@@ -9,11 +9,11 @@ from random import Random
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests import surroundings
-from tests.engine import Engine, eventually
-from tests.jobs import descriptors as job
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import MakeLab
+from tests.support import surroundings
+from tests.support.engine import Engine, eventually
+from tests.support.jobs import descriptors as job
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = pytest.mark.lab
 

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.fake_nccl.harness import JOB, NcclJob
-from tests.lab.migrate_gpu import job, move, nodes  # noqa: F401
-from tests.monitors import programs
+from tests.support.fake_nccl.harness import JOB, NcclJob
+from tests.support.lab.migrate_gpu import job, move, nodes  # noqa: F401
+from tests.support.monitors import programs
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 PARTS = ("linked", "loop", "forked")

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE
 from cw_snapshot.lab import network
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
-from tests.engine import eventually
-from tests.lab.cluster import Cluster
+from tests.support.engine import eventually
+from tests.support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(600)]
 

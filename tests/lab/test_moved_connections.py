@@ -11,23 +11,29 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.engine import Engine, eventually
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.faulty import Faulty
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import Cluster
+from tests.support.lab.faulty import Faulty
 
 pytestmark = pytest.mark.lab
 
 
 class Mesh:
-    """tests/jobs/mesh.py on some nodes."""
+    """tests/support/jobs/mesh.py on some nodes."""
 
     def __init__(self, cluster: Cluster, *nodes: str) -> None:
         self.cluster, self._ranks, self._round = cluster, len(nodes), 0
         self._nodes = {node.name: node for node in cluster.lab.plan.members}
         cluster.out.mkdir()
         pairs = [f"{nic.ipv4.ip},{nic.ipv6.ip}" for nic in (self._nodes[node].nics[0] for node in nodes)]
-        command = [sys.executable, "-u", Path(__file__).parents[1] / "jobs" / "mesh.py", cluster.out, *pairs]
+        command = [
+            sys.executable,
+            "-u",
+            Path(__file__).parents[1] / "support/jobs/mesh.py",
+            cluster.out,
+            *pairs,
+        ]
         cluster.engine.ok("run", "--job-id", "train", "--nodes", ",".join(nodes), "--", *command)
         self.talks()  # everybody listens
         self.talks()

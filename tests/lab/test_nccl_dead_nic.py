@@ -8,9 +8,9 @@ import pytest
 
 from cw_snapshot.lab import network
 from cw_snapshot.lab.labs import Lab
-from tests.engine import Engine
-from tests.fake_nccl.harness import NcclJob, nccl_job
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine
+from tests.support.fake_nccl.harness import NcclJob, nccl_job
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

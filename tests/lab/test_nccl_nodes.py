@@ -1,4 +1,4 @@
-"""Exact jobs over NCCL on several nodes (tests/fake_nccl/harness.py)."""
+"""Exact jobs over NCCL on several nodes (tests/support/fake_nccl/harness.py)."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engine import Engine
-from tests.fake_gpu import OTHER_GPU
-from tests.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
 from tests.lab.conftest import MakeLab
-from tests.lab.faulty import Faulty
+from tests.support.engine import Engine
+from tests.support.fake_gpu import OTHER_GPU
+from tests.support.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
+from tests.support.lab.faulty import Faulty
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

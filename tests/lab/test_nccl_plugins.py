@@ -10,11 +10,11 @@ import pytest
 
 from cw_snapshot.lab import network
 from cw_snapshot.snapshot import native
-from tests import real_nccl
-from tests.engine import Engine, eventually
-from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
+from tests.support import real_nccl
+from tests.support.engine import Engine, eventually
+from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
+from tests.support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, real_nccl.needed]
 

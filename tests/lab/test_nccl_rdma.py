@@ -8,21 +8,14 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests import real_nccl
-from tests.engine import eventually
-from tests.fake_nccl.harness import JOB, NcclJob, slow
-from tests.job_checks import OFTEN
 from tests.lab.conftest import MakeLab
-from tests.lab.nccl_rdma import (
-    DEVICE_FILE,
-    DEVICES,
-    RdmaNodes,
-    connect,
-    job,
-    without_choice,
-)
-from tests.lab.nccl_torch import Training
-from tests.lab.nccl_torch import job as torch_job  # noqa: F401
+from tests.support import real_nccl
+from tests.support.engine import eventually
+from tests.support.fake_nccl.harness import JOB, NcclJob, slow
+from tests.support.job_checks import OFTEN
+from tests.support.lab.nccl_rdma import DEVICE_FILE, DEVICES, RdmaNodes, connect, job, without_choice
+from tests.support.lab.nccl_torch import Training
+from tests.support.lab.nccl_torch import job as torch_job  # noqa: F401
 
 __all__ = ["job"]  # fixtures
 

@@ -1,6 +1,6 @@
 """Unmodified torch trains over NCCL while it is taken, killed and restored elsewhere.
 
-torch, NCCL, criu and the nodes are real. CUDA is a stand-in (tests/fake_cudart).
+torch, NCCL, criu and the nodes are real. CUDA is a stand-in (tests/support/fake_cudart).
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import subprocess
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests import fake_cudart
-from tests.lab.nccl_torch import ONE_NODE, TWO_NODES, Training, job
+from tests.support import fake_cudart
+from tests.support.lab.nccl_torch import ONE_NODE, TWO_NODES, Training, job
 
 __all__ = ["job"]  # fixtures
 

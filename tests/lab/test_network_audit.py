@@ -14,8 +14,8 @@ import pytest
 
 from cw_snapshot.lab import agents, fabric, labs, namespaces
 from cw_snapshot.lab.labs import Lab
-from tests.browser import chromium
-from tests.engine import COMMAND, Engine
+from tests.support.browser import chromium
+from tests.support.engine import COMMAND, Engine
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 AUDIT = ("network", "audit", "--nics", "eth")

@@ -10,10 +10,10 @@ import pytest
 from benchmarks import net_chaos
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.lab.links import links, talk
-from tests.users import trail
+from tests.support.engine import Engine, eventually
+from tests.support.lab.links import links, talk
+from tests.support.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 ENDLESS = "messages=100000000 rate=1000 size=20000"

@@ -11,10 +11,10 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE
 from cw_snapshot.lab import agents
-from tests.engine import Engine, eventually
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.faulty import NODE, Faulty
-from tests.root.kill_table import sockets_in_repair, stopped
+from tests.support.engine import Engine, eventually
+from tests.support.lab.faulty import NODE, Faulty
+from tests.support.root.kill_table import sockets_in_repair, stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 

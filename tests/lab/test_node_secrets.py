@@ -9,9 +9,9 @@ import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from tests.engine import Engine, eventually
-from tests.lab.agents import refused
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
+from tests.support.lab.agents import refused
 
 pytestmark = pytest.mark.lab
 

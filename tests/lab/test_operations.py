@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engine import Engine, eventually
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.faulty import FAULTS, Faulty
+from tests.support.engine import Engine, eventually
+from tests.support.lab.faulty import FAULTS, Faulty
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(400)]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COUNTER, Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.users import PYTHON
+from tests.support.engine import COUNTER, Engine, eventually
+from tests.support.users import PYTHON
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.browser import chromium
-from tests.engine import COUNTER
+from tests.support.browser import chromium
+from tests.support.engine import COUNTER
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

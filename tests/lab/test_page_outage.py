@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from tests.browser import chromium
-from tests.engine import eventually
-from tests.lab.healing import Runner
+from tests.support.browser import chromium
+from tests.support.engine import eventually
+from tests.support.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine
-from tests.lab.cache import ONE_EACH, read_from, roll_back
-from tests.lab.caches import cached_cluster, store_away
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine
+from tests.support.lab.cache import ONE_EACH, read_from, roll_back
+from tests.support.lab.caches import cached_cluster, store_away
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

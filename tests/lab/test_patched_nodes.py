@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import agents
-from tests.lab.cluster import Cluster
-from tests.lab.recover import PATIENT, places
-from tests.lab.recover_mishaps import recover, taken
-from tests.patching import mapped, patch_script
+from tests.support.lab.cluster import Cluster
+from tests.support.lab.recover import PATIENT, places
+from tests.support.lab.recover_mishaps import recover, taken
+from tests.support.patching import mapped, patch_script
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState
 from cw_snapshot.lab import agents, labs, namespaces
-from tests.engine import eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import eventually
 
 pytestmark = pytest.mark.lab
 

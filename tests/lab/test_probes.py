@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.run import always_on_verdict, probing, turn_on
 from cw_snapshot.lab import agents, fabric, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
-from tests.engine import eventually
+from tests.support.engine import eventually
 
 pytestmark = pytest.mark.lab
 NODES = ["n1", "n2", "n3", "n4", "n5", "n6"]

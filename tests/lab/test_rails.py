@@ -19,15 +19,15 @@ from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.gpu.nccl import disabled_nics
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network import netns
-from tests import real_nccl
-from tests.coordinator.policy.ward import Ward
-from tests.engine import Engine, eventually
-from tests.fake_nccl.harness import NcclJob
 from tests.lab.conftest import MakeLab
-from tests.lab.links import links
-from tests.lab.nccl_rdma import RdmaNodes, job  # noqa: F401
 from tests.nccl_net_c.ranks import Cluster, Connection
-from tests.rdma_fabric import Fabric
+from tests.support import real_nccl
+from tests.support.coordinator.ward import Ward
+from tests.support.engine import Engine, eventually
+from tests.support.fake_nccl.harness import NcclJob
+from tests.support.lab.links import links
+from tests.support.lab.nccl_rdma import RdmaNodes, job  # noqa: F401
+from tests.support.rdma_fabric import Fabric
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 ENDLESS = "messages=100000000 rate=300 size=20000"

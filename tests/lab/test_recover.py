@@ -12,12 +12,12 @@ import pytest
 
 from cw_snapshot.coordinator.records.operation_records import read_record
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import COMMAND, eventually, losses, steps, warnings_in
-from tests.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
-from tests.lab.cluster import EXCHANGE, TRAINING, Cluster
-from tests.lab.faulty import Faulty
-from tests.lab.recover import PATIENT, has_tree, places
-from tests.users import trail
+from tests.support.engine import COMMAND, eventually, losses, steps, warnings_in
+from tests.support.lab.caches import cached_cluster, slow_store, store_away, take_until_recoverable
+from tests.support.lab.cluster import EXCHANGE, TRAINING, Cluster
+from tests.support.lab.faulty import Faulty
+from tests.support.lab.recover import PATIENT, has_tree, places
+from tests.support.users import trail
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -13,12 +13,12 @@ import time
 import pytest
 
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import COMMAND, eventually
-from tests.lab.caches import cache_of, cached_cluster, slow_store
-from tests.lab.cluster import EXCHANGE, Cluster
-from tests.lab.faulty import FAULTS, Faulty
-from tests.lab.recover import PATIENT, has_tree, places
-from tests.lab.recover_mishaps import recover, taken
+from tests.support.engine import COMMAND, eventually
+from tests.support.lab.caches import cache_of, cached_cluster, slow_store
+from tests.support.lab.cluster import EXCHANGE, Cluster
+from tests.support.lab.faulty import FAULTS, Faulty
+from tests.support.lab.recover import PATIENT, has_tree, places
+from tests.support.lab.recover_mishaps import recover, taken
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

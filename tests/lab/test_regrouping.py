@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.engine import eventually, whole_lines
+from tests.support.engine import eventually, whole_lines
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -19,7 +19,7 @@ from tests.lab.conftest import MakeLab
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-FSDP = Path(__file__).parents[1] / "jobs" / "fsdp.py"
+FSDP = Path(__file__).parents[1] / "support/jobs/fsdp.py"
 LIMIT = 240
 
 

@@ -11,8 +11,8 @@ import pytest
 from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
 from cw_snapshot.lab import namespaces
 from cw_snapshot.snapshot.findings import Severity
-from tests.engine import COMMAND, Engine
 from tests.lab.conftest import MakeLab
+from tests.support.engine import COMMAND, Engine
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

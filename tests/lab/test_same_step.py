@@ -11,9 +11,9 @@ import sys
 
 import pytest
 
-from tests.engine import COMMAND, eventually
-from tests.lab.cluster import TRAINING, Cluster
-from tests.lab.healing import Runner
+from tests.support.engine import COMMAND, eventually
+from tests.support.lab.cluster import TRAINING, Cluster
+from tests.support.lab.healing import Runner
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

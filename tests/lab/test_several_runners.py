@@ -10,10 +10,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cw_snapshot.coordinator.records.leader import TERM
-from tests.engine import Engine, eventually
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab
-from tests.lab.runners import Runners
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import EXCHANGE, Cluster
+from tests.support.lab.runners import Runners
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 StartRunners = Callable[..., Runners]

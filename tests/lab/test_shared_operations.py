@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.engine import eventually
-from tests.lab.faulty import FAULTS
+from tests.support.engine import eventually
+from tests.support.lab.faulty import FAULTS
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

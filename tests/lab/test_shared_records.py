@@ -19,15 +19,15 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.barrier import MIGRATION, RESTORE, Phase
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import COMMAND, Done, eventually
-from tests.lab import healing
-from tests.lab.cluster import Cluster
-from tests.lab.faults import stop_wholly
-from tests.lab.faulty import FAULTS
-from tests.lab.migrate import RANKS, assert_no_step_twice
-from tests.lab.recover import PATIENT, places
-from tests.prefork import forked
-from tests.root.kill_table import stopped
+from tests.support.engine import COMMAND, Done, eventually
+from tests.support.lab import healing
+from tests.support.lab.cluster import Cluster
+from tests.support.lab.faults import stop_wholly
+from tests.support.lab.faulty import FAULTS
+from tests.support.lab.migrate import RANKS, assert_no_step_twice
+from tests.support.lab.recover import PATIENT, places
+from tests.support.prefork import forked
+from tests.support.root.kill_table import stopped
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 SLEEP = ("--", "sh", "-c", "echo started; exec sleep 1000")

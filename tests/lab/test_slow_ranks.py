@@ -18,11 +18,11 @@ from cw_snapshot.coordinator.diagnostics.links.stragglers import StragglerMonito
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
-from tests.build import JOBS
-from tests.engine import Engine, eventually
-from tests.lab.cluster import TRAINING, Cluster
 from tests.lab.conftest import MakeLab
-from tests.lab.slow_ranks import ONE_RANK, PROFILED
+from tests.support.build import JOBS
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import TRAINING, Cluster
+from tests.support.lab.slow_ranks import ONE_RANK, PROFILED
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -17,15 +17,15 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.engine import COMMAND, Engine, consecutive, eventually
 from tests.lab.conftest import MakeLab
-from tests.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
-from tests.slurm import Slurm
-from tests.users import Users, becoming
+from tests.support.engine import COMMAND, Engine, consecutive, eventually
+from tests.support.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
+from tests.support.slurm import Slurm
+from tests.support.users import Users, becoming
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
-DIE = Path(__file__).parent.parent / "die.py"
+DIE = Path(__file__).parents[1] / "support/die.py"
 NOTICE = "--signal=B:USR1@120"
 SEVERAL = next(re.finditer(r"--nodes .*\)\"", PAGE.read_text()))[0]
 """What docs/guides/slurm.md adds for several nodes."""

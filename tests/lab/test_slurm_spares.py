@@ -19,10 +19,10 @@ from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError
 from cw_snapshot.coordinator.schedulers.slurm import AllocationNotOwnedError
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
-from tests.engine import COMMAND, eventually
-from tests.lab.cluster import Cluster
-from tests.root.kill_table import stopped
-from tests.slurm import Slurm
+from tests.support.engine import COMMAND, eventually
+from tests.support.lab.cluster import Cluster
+from tests.support.root.kill_table import stopped
+from tests.support.slurm import Slurm
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 

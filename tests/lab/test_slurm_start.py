@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from tests.engine import Engine
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

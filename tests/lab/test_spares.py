@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import machines_of
-from tests.lab.recover import PATIENT
-from tests.prefork import forked
+from tests.support.lab.cluster import Cluster
+from tests.support.lab.recover import PATIENT
+from tests.support.prefork import forked
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu
-from tests.engine import Engine
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import MakeLab
+from tests.support import fake_gpu
+from tests.support.engine import Engine
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import agents, namespaces
-from tests.engine import Engine
-from tests.groups import control_group, limit_memory, oom_kills
-from tests.lab.cluster import EXCHANGE, Cluster
 from tests.lab.conftest import Losses, MakeLab
+from tests.support.engine import Engine
+from tests.support.groups import control_group, limit_memory, oom_kills
+from tests.support.lab.cluster import EXCHANGE, Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.lab, pytest.mark.root]
 def test_the_other_node_waits(
     engine: Engine, make_lab: MakeLab, undisturbed: Losses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agents, "_AGENT", (str(Path(__file__).with_name("oom_group.py")), "agent"))
+    monkeypatch.setattr(
+        agents, "_AGENT", (str(Path(__file__).parents[1] / "support/lab/oom_group.py"), "agent")
+    )
     cluster = Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     with control_group("memory") as group:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests import fake_gpu
-from tests.lab.nccl_torch import ONE_NODE, TWO_NODES, Training, job  # noqa: F401
+from tests.support import fake_gpu
+from tests.support.lab.nccl_torch import ONE_NODE, TWO_NODES, Training, job  # noqa: F401
 
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 

@@ -10,10 +10,10 @@ import sys
 import pytest
 
 from cw_snapshot.lab import namespaces
-from tests.criu_variants import criu_of
-from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.lab.traffic import Talk
+from tests.support.criu_variants import criu_of
+from tests.support.engine import Engine, eventually
+from tests.support.lab.traffic import Talk
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import labs
-from tests.engine import COMMAND, Engine, eventually, warnings_in
+from tests.support.engine import COMMAND, Engine, eventually, warnings_in
 
 pytestmark = [pytest.mark.root]
 

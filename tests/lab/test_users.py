@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COUNTER, Engine, eventually
 from tests.lab.conftest import MakeLab
-from tests.users import PYTHON, Users, trail
+from tests.support.engine import COUNTER, Engine, eventually
+from tests.support.users import PYTHON, Users, trail
 
 pytestmark = pytest.mark.lab
 

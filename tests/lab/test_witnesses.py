@@ -10,9 +10,9 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import JobState, tree_store
 from cw_snapshot.lab import namespaces
-from tests.engine import Engine, eventually
-from tests.lab.cluster import Cluster
 from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import Cluster
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 

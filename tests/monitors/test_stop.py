@@ -14,8 +14,8 @@ from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.native import native_dir
-from tests import fake_gpu
-from tests.monitors import programs
+from tests.support import fake_gpu
+from tests.support.monitors import programs
 
 pytestmark = pytest.mark.root
 LIMIT = timedelta(seconds=60)

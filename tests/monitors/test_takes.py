@@ -11,10 +11,10 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu import monitors
-from tests import fake_gpu, fake_nccl
-from tests.engine import Engine, eventually
-from tests.monitors import programs
-from tests.root.kill_table import die
+from tests.support import fake_gpu, fake_nccl
+from tests.support.engine import Engine, eventually
+from tests.support.monitors import programs
+from tests.support.root.kill_table import die
 
 pytestmark = pytest.mark.root
 
@@ -23,7 +23,7 @@ EVERY_PART = ("rank", "thread", "forked", "linked", "loop", "momentary")
 
 
 class MonitoredJob:
-    """tests/monitors/job.py on a machine with a GPU."""
+    """tests/support/monitors/job.py on a machine with a GPU."""
 
     def __init__(self, engine: Engine, device: Path) -> None:
         self.engine = engine

@@ -1,5 +1,5 @@
 /* caller CALLS: prints the CPU nanoseconds that each of some NCCL calls takes (benchmarks/nccl_call.py). */
-#include "../fake_nccl/api.h"
+#include "../support/fake_nccl/api.h"
 
 #include <stdio.h>
 #include <stdlib.h>

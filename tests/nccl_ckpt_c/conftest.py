@@ -18,11 +18,11 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus, validate_status
 from cw_snapshot.snapshot.gpu.nccl.plugin_control import control_socket
-from tests import fake_nccl
-from tests.build import compile_cc
 from tests.nccl_ckpt_c import hollow
-from tests.open_files import open_files
-from tests.shared import shared
+from tests.support import fake_nccl
+from tests.support.build import compile_cc
+from tests.support.open_files import open_files
+from tests.support.shared import shared
 
 HERE = Path(__file__).parent
 SOURCES = HERE.parents[1] / "native/nccl_ckpt"

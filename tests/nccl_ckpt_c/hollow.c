@@ -1,4 +1,4 @@
-/* An NCCL and a driver whose calls do nothing and reach no peer. It has what tests/fake_nccl lacks: a
+/* An NCCL and a driver whose calls do nothing and reach no peer. It has what tests/support/fake_nccl lacks: a
  * configuration's strings, splits that complete later, and a function from the future. */
 #include <stdio.h>
 #include <stdlib.h>

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.build import compile_c
+from tests.support.build import compile_c
 
 
 def build(folder: Path) -> Path:

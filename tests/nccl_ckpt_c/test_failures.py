@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import (
     LONG_MS,
     Rank,
@@ -24,6 +23,7 @@ from tests.nccl_ckpt_c.conftest import (
     up,
     works,
 )
+from tests.support.build import compile_c
 
 LEASE_MS = 3000
 ABORTED = "the job called ncclCommAbort"

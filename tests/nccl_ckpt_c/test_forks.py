@@ -1,4 +1,4 @@
-"""What a forked child keeps of its parent's GPU and communicators (tests/cuda_ckpt_c/fake_process.c)."""
+"""What a forked child keeps of its parent's GPU and communicators (tests/support/fake_gpu/fake_process.c)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import pytest
 from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
-from tests import fake_gpu
-from tests.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
 from tests.nccl_ckpt_c.conftest import Rank, Start, each, join, take
+from tests.support import fake_gpu
+from tests.support.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
 
 pytestmark = pytest.mark.root
 

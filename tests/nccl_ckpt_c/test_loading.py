@@ -9,8 +9,8 @@ import pytest
 
 from benchmarks import nccl_call
 from cw_snapshot.snapshot.native import native_dir
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import Start, down, join, take, up
+from tests.support.build import compile_c
 
 INSTALLED = str(native_dir() / "libcwnccl.so")
 

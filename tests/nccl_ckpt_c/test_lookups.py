@@ -11,8 +11,8 @@ import pytest
 from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, shared_objects
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import native_dir
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import HERE, Start, join, take
+from tests.support.build import compile_c
 
 INSTALLED = str(native_dir() / "libcwnccl.so")
 

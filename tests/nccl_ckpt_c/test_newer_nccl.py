@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import Start, take
+from tests.support.build import compile_c
 
 CONFIGURED = {
     "AllReduce": "op,",

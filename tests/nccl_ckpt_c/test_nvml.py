@@ -18,11 +18,11 @@ from cw_snapshot.snapshot.gpu.nccl.plugin_control import (
 )
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import native_dir
-from tests import fake_gpu
-from tests.build import compile_c
-from tests.monitors import programs
 from tests.nccl_ckpt_c.conftest import LONG_MS, Rank, Start, until
-from tests.shared import shared
+from tests.support import fake_gpu
+from tests.support.build import compile_c
+from tests.support.monitors import programs
+from tests.support.shared import shared
 
 UNINITIALIZED, NOT_FOUND, DRIVER_NOT_LOADED, TIMEOUT, GPU_IS_LOST = 1, 6, 9, 10, 15
 _HELPERS = """nvml = ctypes.CDLL("libnvidia-ml.so.1")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests import real_nccl
+from tests.support import real_nccl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import whole_lines
 from tests.nccl_ckpt_c.conftest import LONG_MS, Rank, Start, down, each, join, take, until, works
+from tests.support.engine import whole_lines
 
 SYSTEM_ERROR, INVALID_USAGE, REMOTE_ERROR, IN_PROGRESS = 2, 5, 6, 7
 LONG = "600"

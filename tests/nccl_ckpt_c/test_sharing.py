@@ -12,9 +12,9 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, shared_objects
 from cw_snapshot.snapshot.kernel import procfs
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import HERE, Rank, Start
-from tests.shared import shared
+from tests.support.build import compile_c
+from tests.support.shared import shared
 
 PRELUDE = """
 from ctypes import CFUNCTYPE, c_uint64

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin
 from examples.cwsnap_net import NetError, until
 from tests.nccl_net_c import rank
-from tests.rdma_fabric import Fabric
+from tests.support.rdma_fabric import Fabric
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from tests.engine import eventually
-from tests.rdma_fabric import Fabric
+from tests.support.engine import eventually
+from tests.support.rdma_fabric import Fabric
 
 RAILS = 3
 SUSPECT_MS = 20

@@ -17,10 +17,10 @@ import pytest
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
 from examples.cwsnap_profiler import Profiler
-from tests.build import compile_cc
-from tests.engine import eventually
 from tests.nccl_net_c.conftest import Pair
-from tests.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
+from tests.support.build import compile_cc
+from tests.support.engine import eventually
+from tests.support.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
 
 MS = 1_000_000
 

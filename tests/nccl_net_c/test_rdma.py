@@ -13,7 +13,7 @@ import pytest
 
 from examples.cwsnap_net import REMOTE_ERROR, NetError, until
 from tests.nccl_net_c.ranks import Cluster, Connection, Rank
-from tests.nccl_net_c.rdma import (
+from tests.support.nccl_net_c.rdma import (
     AWAY,
     FIRST,
     HOME,
@@ -26,7 +26,7 @@ from tests.nccl_net_c.rdma import (
     overtaken_grant,
     rails,
 )
-from tests.rdma_fabric import Fabric
+from tests.support.rdma_fabric import Fabric
 
 SLOTS = 64
 INVALID_USAGE = 5

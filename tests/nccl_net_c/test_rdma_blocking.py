@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.nccl_net_c.ranks import Cluster
-from tests.rdma_fabric import Fabric
+from tests.support.rdma_fabric import Fabric
 
 
 @pytest.mark.parametrize("host", ["a", "b"])

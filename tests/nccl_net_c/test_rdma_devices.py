@@ -16,12 +16,12 @@ import pytest
 
 from cw_snapshot.snapshot.native import net_plugin
 from examples.cwsnap_net import NetError, until
-from tests import real_nccl
-from tests.build import WARNINGS
 from tests.nccl_net_c.rank import ARENA
 from tests.nccl_net_c.ranks import Cluster, Connection, Rank
-from tests.open_files import open_files
-from tests.rdma_fabric import Fabric, Nic
+from tests.support import real_nccl
+from tests.support.build import WARNINGS
+from tests.support.open_files import open_files
+from tests.support.rdma_fabric import Fabric, Nic
 
 HOST, CUDA, DMABUF = 1, 2, 4
 RELAXED_ORDERING = 1 << 20

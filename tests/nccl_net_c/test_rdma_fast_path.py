@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.rdma_cpu import NCCL, OURS, TRAFFIC, Proxy, Traffic
-from tests import real_nccl
+from tests.support import real_nccl
 
 MESSAGES = 4096
 each_traffic = pytest.mark.parametrize("traffic", TRAFFIC.values(), ids=[n[1:] or "large" for n in TRAFFIC])

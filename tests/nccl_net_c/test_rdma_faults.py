@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import net_plugin
-from tests.build import compile_cc
-from tests.engine import eventually
 from tests.nccl_net_c.ranks import Cluster
-from tests.nccl_net_c.rdma import overtaken_grant
 from tests.nccl_net_c.rdma_faults import KINDS, RECEIVER, TrafficEndedError, storm, stream
-from tests.nccl_net_c.traffic import HERE, SOURCES
-from tests.rdma_fabric import Fabric
-from tests.shared import shared
+from tests.support.build import compile_cc
+from tests.support.engine import eventually
+from tests.support.nccl_net_c.rdma import overtaken_grant
+from tests.support.nccl_net_c.traffic import HERE, SOURCES
+from tests.support.rdma_fabric import Fabric
+from tests.support.shared import shared
 
 QUEUE_PAIRS, ADAPTIVE = "NCCL_IB_QPS_PER_CONNECTION", "NCCL_IB_ADAPTIVE_ROUTING"
 # Settings, the network, and the groups under way. With many, grants lie unread until a late one comes.

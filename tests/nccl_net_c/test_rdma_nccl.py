@@ -17,10 +17,10 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import net_plugin
-from tests import fake_nccl, real_nccl
-from tests.build import compile_cc
-from tests.engine import eventually
-from tests.rdma_fabric import Fabric
+from tests.support import fake_nccl, real_nccl
+from tests.support.build import compile_cc
+from tests.support.engine import eventually
+from tests.support.rdma_fabric import Fabric
 
 pytestmark = real_nccl.needed
 

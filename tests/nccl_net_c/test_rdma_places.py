@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.nccl_net_c.ranks import Connection, Rank
-from tests.rdma_fabric import Fabric, Nic
+from tests.support.rdma_fabric import Fabric, Nic
 
 HOSTS = {
     "a": "mlx5_0 mlx5_1 mlx5_2",

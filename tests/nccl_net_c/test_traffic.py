@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.build import compile_cc
-from tests.engine import eventually
 from tests.nccl_net_c.garbler import ONE_LANE, SWITCH, Garbler
 from tests.nccl_net_c.rdma_faults import TrafficEndedError, storm, stream
-from tests.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
-from tests.shared import shared
+from tests.support.build import compile_cc
+from tests.support.engine import eventually
+from tests.support.nccl_net_c.traffic import HERE, MEMORY, RACES, SOURCES
+from tests.support.shared import shared
 
 
 def build(folder: Path, *options: str) -> Path:

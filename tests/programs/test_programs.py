@@ -19,11 +19,11 @@ import pytest
 
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.labs import Lab
-from tests.criu_variants import USUAL
-from tests.engine import Done, Engine, require_criu
 from tests.programs import table
 from tests.programs.catalog import PROGRAMS, Program
 from tests.programs.trial import JOBS, Trial, version_of
+from tests.support.criu_variants import USUAL
+from tests.support.engine import Done, Engine, require_criu
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1800)]
 

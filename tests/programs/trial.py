@@ -15,8 +15,8 @@ from pathlib import Path
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.kernel import procfs, tree
-from tests.engine import Engine, alive, eventually
 from tests.programs.catalog import Program
+from tests.support.engine import Engine, alive, eventually
 
 INSTALLED = Path(__file__).parents[2] / ".venv" / "programs"
 JOBS = Path(__file__).parent / "jobs"

@@ -9,7 +9,7 @@ import pytest
 
 from tests.release import RELEASES
 from tests.release.installation import build_release
-from tests.shared import shared
+from tests.support.shared import shared
 
 
 def built_release(commit: str, folder: Path) -> Path:

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.lab import labs
-from tests.build import cached_below
-from tests.engine import Engine
-from tests.prefork import forked
+from tests.support.build import cached_below
+from tests.support.engine import Engine
+from tests.support.prefork import forked
 
 TODAY = Path(sys.executable)
 _ROOT = Path(__file__).parents[2]

@@ -18,9 +18,6 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
-from tests.engine import Engine
-from tests.etcd import EmptyEtcd, running_etcd
-from tests.kubernetes.cluster import PROGRAMS
 from tests.release import RELEASES, STAND_IN, Release, chart, scenario, store
 from tests.release.installation import (
     TODAY,
@@ -31,6 +28,9 @@ from tests.release.installation import (
     program_output,
     surface_of,
 )
+from tests.support.engine import Engine
+from tests.support.etcd import EmptyEtcd, running_etcd
+from tests.support.kubernetes.cluster import PROGRAMS
 
 
 def write(release: Release, name: str, document: Any) -> None:

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.lab import agents, labs
-from tests.engine import eventually
 from tests.release import GOLDEN, STAND_IN, Release
 from tests.release.installation import TODAY, Command, program_output
+from tests.support.engine import eventually
 
 NODES = ("--nodes", "n1,n2")
 _TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}

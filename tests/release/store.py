@@ -7,9 +7,9 @@ import json
 from typing import Any
 
 from cw_snapshot.lab.etcd import PREFIX
-from tests.etcd import EmptyEtcd
 from tests.release import STAND_IN, scenario
 from tests.release.installation import Command
+from tests.support.etcd import EmptyEtcd
 
 _NOBODY_LISTENS = "127.0.0.1:1"
 _LONG_WORD = "word " * 8000

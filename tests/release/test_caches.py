@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import labs, namespaces
-from tests.engine import Engine, eventually
-from tests.lab.caches import restore_newest, store_away
 from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
-from tests.release.upgrade import COUNTER, assert_counts_on, restart_agent
+from tests.support.engine import Engine, eventually
+from tests.support.lab.caches import restore_newest, store_away
+from tests.support.release.upgrade import COUNTER, assert_counts_on, restart_agent
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.engine import Engine
 from tests.release import RELEASES, Release, scenario
-from tests.release.documents import leaves
 from tests.release.installation import TODAY, Command
+from tests.support.engine import Engine
+from tests.support.release.documents import leaves
 
 pytestmark = pytest.mark.root
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import network
-from tests.engine import Engine
-from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
 from tests.release.installation import Command, Installation, build_release
-from tests.release.upgrade import restart_agent
-from tests.shared import shared
+from tests.support.engine import Engine
+from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
+from tests.support.release.upgrade import restart_agent
+from tests.support.shared import shared
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine
 from tests.release.installation import TODAY, Command, Installation, output_of
-from tests.release.upgrade import COUNTER, assert_counts_on
+from tests.support.engine import Engine
+from tests.support.release.upgrade import COUNTER, assert_counts_on
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
-from tests.engine import Engine
-from tests.etcd import EmptyEtcd
 from tests.release import Release, releases_with, scenario, store
 from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
-from tests.release.documents import leaves
 from tests.release.installation import TODAY, Command, program_output
-from tests.release.surface_helpers import facts
+from tests.support.engine import Engine
+from tests.support.etcd import EmptyEtcd
+from tests.support.release.documents import leaves
+from tests.support.release.todays_surface import facts
 
 
 @pytest.mark.parametrize("release", releases_with("tensors"), ids=str)

@@ -10,7 +10,7 @@ import pytest
 from tests.release import chart, releases_with
 from tests.release.installation import TODAY, output_of, surface_of
 from tests.release.scenario import metric_facts
-from tests.release.surface_helpers import facts
+from tests.support.release.todays_surface import facts
 
 ON_PURPOSE: dict[str, str] = {
     "findings: several-users": "such jobs are taken now",

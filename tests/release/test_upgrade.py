@@ -10,12 +10,12 @@ import pytest
 
 import cw_snapshot
 from cw_snapshot.snapshot.native import native_dir
-from tests.engine import Engine
 from tests.release import PROTOCOL_4
 from tests.release.conftest import built_release
 from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
-from tests.release.upgrade import COUNTER, assert_counts_on, restart_agent
+from tests.support.engine import Engine
+from tests.support.release.upgrade import COUNTER, assert_counts_on, restart_agent
 
 pytestmark = pytest.mark.root
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine
 from tests.release.installation import TODAY, Installation
-from tests.users import Users
+from tests.support.engine import Engine
+from tests.support.users import Users
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

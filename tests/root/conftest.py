@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.engine import Engine, losses, steps
-from tests.shared import shared
+from tests.support.engine import Engine, losses, steps
+from tests.support.shared import shared
 
 TRAINING = ("--steps", "300", "--width", "256")
 

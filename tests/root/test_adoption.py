@@ -24,12 +24,12 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory.staging import mappings
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 
 MIB = 1 << 20
-TESTS = Path(__file__).parents[1]
+SUPPORT = Path(__file__).parents[1] / "support"
 MEMBERS = 4
 
 
@@ -62,7 +62,7 @@ def look(engine: Engine, root: int) -> dict[str, Any]:
 
 def start(engine: Engine) -> int:
     (data := engine.folder / "data").write_bytes(b"file" * MIB)
-    engine.job("job", [sys.executable, "-S", TESTS / "jobs/shifting_memory.py", data])
+    engine.job("job", [sys.executable, "-S", SUPPORT / "jobs/shifting_memory.py", data])
     eventually("all have begun", lambda: engine.log("job") == MEMBERS * ["ready"])
     return engine.root("job")
 
@@ -74,7 +74,7 @@ def rebuilt(engine: Engine, *fault: str) -> Iterator[tuple[dict[str, Any], dict[
     command = [
         sys.executable,
         "-P",
-        TESTS / "staged_restore.py",
+        SUPPORT / "staged_restore.py",
         root,
         engine.store.find("job").record.log,
         *fault,

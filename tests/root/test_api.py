@@ -16,7 +16,7 @@ import pytest
 import cw_snapshot as cw
 from cw_snapshot.cli.manual.known_names import NameKind, known_names
 from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
-from tests.engine import Engine
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

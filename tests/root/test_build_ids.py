@@ -11,8 +11,8 @@ from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.elf import damaged
-from tests.engine import Engine, eventually
+from tests.support.elf import damaged
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -1,5 +1,6 @@
 """A job that never rests: it forks and ends 200 children a second, maps and unmaps, writes 300 MB/s to
-its log and has timers of 1 ms, and tells by itself when anything is not what it was (tests/jobs/busy.c).
+its log and has timers of 1 ms, and tells by itself when anything is not what it was
+(tests/support/jobs/busy.c).
 
 Takes of it work or are given up cleanly, whoever is killed in between.
 """
@@ -14,8 +15,8 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, eventually
-from tests.root.kill_table import assert_unharmed, die, tables
+from tests.support.engine import Engine, eventually
+from tests.support.root.kill_table import assert_unharmed, die, tables
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 

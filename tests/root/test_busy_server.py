@@ -12,8 +12,8 @@ import pytest
 from cw_snapshot.coordinator.operations.retry import ATTEMPTS
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.network import lock
-from tests.calls import PROGRAM, RATE, Calls
-from tests.engine import Engine, eventually
+from tests.support.calls import PROGRAM, RATE, Calls
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

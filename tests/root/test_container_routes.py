@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.network.translation import old_addresses, route_record
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import Flow
-from tests.engine import alive, eventually
+from tests.support.engine import alive, eventually
 
 pytestmark = pytest.mark.root
 HERE, OLD, NEW = "127.0.0.1", "127.0.0.2", "127.0.0.3"

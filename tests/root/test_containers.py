@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.native import plugin_path
 from cw_snapshot.snapshot.preflight.job import isolation_findings
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.take.held_namespaces import hold_host_namespaces
-from tests.engine import COMMAND, COUNTER, Done, Engine, consecutive, eventually
+from tests.support.engine import COMMAND, COUNTER, Done, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
 

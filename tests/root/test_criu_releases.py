@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import criu_variants
-from tests.criu_variants import NEWER, USUAL, criu_of
-from tests.engine import Engine
-from tests.root.regions import assert_whole
+from tests.support import criu_variants
+from tests.support.criu_variants import NEWER, USUAL, criu_of
+from tests.support.engine import Engine
+from tests.support.root.regions import assert_whole
 
 pytestmark = [
     pytest.mark.root,

@@ -16,8 +16,8 @@ import pytest
 
 from cw_snapshot.snapshot.images.edits import daemon_caches
 from cw_snapshot.snapshot.kernel import tree
-from tests.daemons import ask, command, stop_and_keep, warnings, with_private_mounts
-from tests.engine import Engine, eventually
+from tests.support.daemons import ask, command, stop_and_keep, warnings, with_private_mounts
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -19,13 +19,13 @@ import pytest
 from cw_snapshot.coordinator.node.phases.take_errors import restore_obstacles
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.netns import network_of
-from tests import surroundings
-from tests.engine import Engine, eventually
-from tests.jobs import descriptors as job
-from tests.root.export import export
-from tests.root.export import start as start_script
-from tests.surroundings import CHANGES, OF_THE_NODE
-from tests.take_here import after, take_here
+from tests.support import surroundings
+from tests.support.engine import Engine, eventually
+from tests.support.jobs import descriptors as job
+from tests.support.root.export import export
+from tests.support.root.export import start as start_script
+from tests.support.surroundings import CHANGES, OF_THE_NODE
+from tests.support.take_here import after, take_here
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("network")]
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from tests.engine import Engine, eventually
-from tests.users import Users
+from tests.support.engine import Engine, eventually
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

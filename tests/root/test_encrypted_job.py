@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COUNTER, Engine, consecutive
+from tests.support.engine import COUNTER, Engine, consecutive
 
 pytestmark = pytest.mark.root
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, consecutive, eventually, whole_lines
-from tests.root.export import export, start
+from tests.support.engine import Engine, consecutive, eventually, whole_lines
+from tests.support.root.export import export, start
 
 pytestmark = pytest.mark.root
 

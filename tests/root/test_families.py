@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import tree
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COUNTER, Engine, consecutive, eventually
+from tests.support.engine import COUNTER, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import cgroups, freezer, tree
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

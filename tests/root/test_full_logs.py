@@ -14,8 +14,8 @@ import pytest
 
 from cw_snapshot.coordinator.node.jobs.logs import read_log
 from cw_snapshot.snapshot.process import launch
-from tests.engine import Engine, eventually
-from tests.users import Users, trail
+from tests.support.engine import Engine, eventually
+from tests.support.users import Users, trail
 
 pytestmark = pytest.mark.root
 

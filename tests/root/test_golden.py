@@ -10,9 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.runtimes import Podman
-from tests.containers.standbys import Agent, counts, numbers
-from tests.engine import Engine, consecutive
 from tests.release import Release, releases_with
 from tests.root.golden.make import (
     GOLDEN,
@@ -24,6 +21,9 @@ from tests.root.golden.make import (
     key_of,
     put_program,
 )
+from tests.support.containers.runtimes import Podman
+from tests.support.containers.standbys import Agent, counts, numbers
+from tests.support.engine import Engine, consecutive
 
 pytestmark = pytest.mark.root
 

@@ -14,14 +14,14 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs, tree
-from tests import fake_gpu
-from tests.engine import Engine, eventually, whole_lines
-from tests.fake_gpu import uuid
 from tests.release.conftest import oldest, second  # noqa: F401
 from tests.release.installation import Command, Installation
-from tests.root.gpu_job import RANKS, GpuEngine
-from tests.root.gpu_memory import GPU_MIB, MIB, gpu_job, in_use  # noqa: F401
-from tests.users import Users
+from tests.support import fake_gpu
+from tests.support.engine import Engine, eventually, whole_lines
+from tests.support.fake_gpu import uuid
+from tests.support.root.gpu_job import RANKS, GpuEngine
+from tests.support.root.gpu_memory import GPU_MIB, MIB, gpu_job, in_use  # noqa: F401
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
-from tests import real_nccl
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
-from tests.lab.nccl_rdma import connect
-from tests.root.gpu_check import PROJECT, check, judged, libraries, machine
+from tests.support import real_nccl
+from tests.support.lab.nccl_rdma import connect
+from tests.support.root.gpu_check import PROJECT, check, judged, libraries, machine
 
 __all__ = ["libraries", "machine"]  # fixtures
 

@@ -14,11 +14,11 @@ import pytest
 
 from cw_snapshot.coordinator.admin.gpu_check import device_groups
 from cw_snapshot.snapshot.native import native_dir
-from tests import fake_cudart, real_nccl
-from tests.build import compile_c
-from tests.fake_gpu import GPU, OTHER_GPU
-from tests.monitors import programs as monitor_programs
-from tests.root.gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
+from tests.support import fake_cudart, real_nccl
+from tests.support.build import compile_c
+from tests.support.fake_gpu import GPU, OTHER_GPU
+from tests.support.monitors import programs as monitor_programs
+from tests.support.root.gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
 
 pytestmark = pytest.mark.root
 slow = pytest.mark.slow

@@ -11,9 +11,9 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
-from tests import fake_gpu, fake_nccl
-from tests.build import JOBS, compile_c
-from tests.engine import Engine
+from tests.support import fake_gpu, fake_nccl
+from tests.support.build import JOBS, compile_c
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

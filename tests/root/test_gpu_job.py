@@ -1,4 +1,4 @@
-"""Jobs on GPUs that are not there: a real criu, a stand-in for the driver (tests/fake_gpu.py)."""
+"""Jobs on GPUs that are not there: a real criu, a stand-in for the driver (tests/support/fake_gpu)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from collections.abc import Sequence
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from tests import fake_gpu
-from tests.engine import Engine, eventually
-from tests.fake_gpu import GPU, OTHER_GPU
-from tests.root.gpu_job import RANKS, GpuEngine, gpus
-from tests.root.kill_table import die
+from tests.support import fake_gpu
+from tests.support.engine import Engine, eventually
+from tests.support.fake_gpu import GPU, OTHER_GPU
+from tests.support.root.gpu_job import RANKS, GpuEngine, gpus
+from tests.support.root.kill_table import die
 
 __all__ = ["gpus"]  # fixtures
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.native import native_dir
-from tests.engine import Engine
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 

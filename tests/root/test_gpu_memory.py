@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import Engine, eventually, shadows_of
-from tests.root.gpu_memory import GPU_MIB, MIB, anonymous_mib, gpu_job, in_use
+from tests.support.engine import Engine, eventually, shadows_of
+from tests.support.root.gpu_memory import GPU_MIB, MIB, anonymous_mib, gpu_job, in_use
 
 __all__ = ["gpu_job"]  # fixtures
 

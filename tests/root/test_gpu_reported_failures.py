@@ -16,11 +16,11 @@ import pytest
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.take import gpu_take
-from tests import fake_gpu
-from tests.coordinator.gpu_nodes import GpuNodes, installed
-from tests.engine import Engine
-from tests.fake_gpu import GPU, KIB, OTHER_GPU
-from tests.root.gpu_job import RANKS, GpuEngine, gpus  # noqa: F401
+from tests.support import fake_gpu
+from tests.support.coordinator.gpu_nodes import GpuNodes, installed
+from tests.support.engine import Engine
+from tests.support.fake_gpu import GPU, KIB, OTHER_GPU
+from tests.support.root.gpu_job import RANKS, GpuEngine, gpus  # noqa: F401
 
 pytestmark = pytest.mark.root
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import real_nccl
-from tests.engine import COMMAND, Engine, eventually
-from tests.fake_nccl.harness import JOB, TAKE, NcclJob, nccl_job
-from tests.root.gpu_sharing import SharingJob
+from tests.support import real_nccl
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.fake_nccl.harness import JOB, TAKE, NcclJob, nccl_job
+from tests.support.root.gpu_sharing import SharingJob
 
 pytestmark = [pytest.mark.root, real_nccl.needed]
 

@@ -14,7 +14,7 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import COUNTER, Engine
+from tests.support.engine import COUNTER, Engine
 
 pytestmark = pytest.mark.root
 

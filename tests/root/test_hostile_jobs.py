@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, consecutive, eventually, shadows_of, states
+from tests.support.engine import Engine, consecutive, eventually, shadows_of, states
 
 pytestmark = pytest.mark.root
 

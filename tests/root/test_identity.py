@@ -13,8 +13,8 @@ import pytest
 
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process import launch
-from tests.engine import COMMAND, Engine, eventually
-from tests.users import PROBE, PYTHON, Users, becoming, trail, with_odd_values
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.users import PROBE, PYTHON, Users, becoming, trail, with_odd_values
 
 pytestmark = pytest.mark.root
 

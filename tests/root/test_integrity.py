@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, alive, eventually
-from tests.taken_connection import CONNECT, taken_by_stranger
+from tests.support.engine import Engine, alive, eventually
+from tests.support.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 
 
 @pytest.fixture
 def plugin() -> list[str]:
-    program = Path(__file__).parent.parent / "jobs" / "false_plugin.py"
+    program = Path(__file__).parents[1] / "support/jobs/false_plugin.py"
     return [sys.executable, str(program), str(secrets.randbits(48))]
 
 

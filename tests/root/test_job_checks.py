@@ -13,12 +13,12 @@ from cw_snapshot.coordinator.node.checks.job_log import write_to_stderr
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.running import CheckHistory
-from tests import job_checks, real_nccl
-from tests.engine import Engine, alive, eventually
-from tests.fake_nccl.harness import JOB, NcclJob, nccl_job
-from tests.job_checks import OFTEN, TOGGLING, TRACED, WITHDRAWN, processes, toggle, wait_for_checks
-from tests.root.gpu_sharing import SharingJob
-from tests.users import Users
+from tests.support import job_checks, real_nccl
+from tests.support.engine import Engine, alive, eventually
+from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
+from tests.support.job_checks import OFTEN, TOGGLING, TRACED, WITHDRAWN, processes, toggle, wait_for_checks
+from tests.support.root.gpu_sharing import SharingJob
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

@@ -15,8 +15,8 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration, MeasuredRates, TreeSize, predict
-from tests.build import compile_c
-from tests.engine import COUNTING_PINS, eventually
+from tests.support.build import compile_c
+from tests.support.engine import COUNTING_PINS, eventually
 
 pytestmark = pytest.mark.root
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.engine import Engine
-from tests.users import Users
+from tests.support.engine import Engine
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

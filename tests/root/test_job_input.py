@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COMMAND, Engine, eventually
+from tests.support.engine import COMMAND, Engine, eventually
 
 pytestmark = [pytest.mark.root]
 

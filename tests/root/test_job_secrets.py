@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually
-from tests.stranger import NOBODY
-from tests.users import trail
+from tests.support.engine import Engine, eventually
+from tests.support.stranger import NOBODY
+from tests.support.users import trail
 
 pytestmark = pytest.mark.root
 KEYS = {"AWS_SECRET_ACCESS_KEY": "opens-the-store", "AWS_PROFILE": "ours", "BOTO_CONFIG": "/nowhere"}

@@ -19,11 +19,11 @@ import pytest
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from tests.criu_variants import Variant, criu_of
-from tests.engine import COMMAND, Done, Engine, eventually, whole_lines
-from tests.mover import Job, Move
 from tests.programs.trial import INSTALLED
-from tests.root.kernel_files import HOLDER, assert_own_files
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.engine import COMMAND, Done, Engine, eventually, whole_lines
+from tests.support.mover import Job, Move
+from tests.support.root.kernel_files import HOLDER, assert_own_files
 
 pytestmark = pytest.mark.root
 Groups = Callable[..., Path]

@@ -18,16 +18,9 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs, tree
-from tests.engine import Engine, eventually, losses
 from tests.root.conftest import TRAINING, compare, ended
-from tests.root.kill_table import (
-    DIE,
-    assert_no_table_stays,
-    assert_unharmed,
-    die,
-    stopped,
-    tables,
-)
+from tests.support.engine import Engine, eventually, losses
+from tests.support.root.kill_table import DIE, assert_no_table_stays, assert_unharmed, die, stopped, tables
 
 pytestmark = pytest.mark.root
 

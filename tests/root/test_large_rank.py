@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.build import compile_c
-from tests.engine import Engine, eventually
+from tests.support.build import compile_c
+from tests.support.engine import Engine, eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -57,7 +57,7 @@ def test_every_byte_comes_back(engine: Engine, tmp_path: Path, page_worker_size:
     engine.encrypt()
     engine.environment["CW_SNAPSHOT_LIMIT_MEMORY"] = str(LIMIT)
     engine.environment["CW_SNAPSHOT_PAGE_WORKER_SIZE"] = page_worker_size
-    rank = compile_c([Path(__file__).parents[1] / "jobs/large_rank.c"], tmp_path / "rank", "-O2")
+    rank = compile_c([Path(__file__).parents[1] / "support/jobs/large_rank.c"], tmp_path / "rank", "-O2")
     engine.job("large", [rank, str(GIB)])
     eventually("it is ready", lambda: engine.log("large"), 300)
     before = compared(engine)

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.node.phases import cleanup
 from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers
 from cw_snapshot.snapshot.kernel import work_folder
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
-from tests.engine import Engine, eventually, states
+from tests.support.engine import Engine, eventually, states
 
 pytestmark = pytest.mark.root
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually, whole_lines
+from tests.support.engine import Engine, eventually, whole_lines
 
 pytestmark = pytest.mark.root
 
-LOCKS = Path(__file__).parents[1] / "jobs" / "locks.py"
+LOCKS = Path(__file__).parents[1] / "support/jobs/locks.py"
 SHARED_MEMORY = Path("/dev/shm")
 
 # Opens files by names that are then deleted; copies what it reads to the log, and counts into what it writes.

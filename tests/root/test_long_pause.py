@@ -6,8 +6,8 @@ import pytest
 
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import Engine
-from tests.take_here import take_here
+from tests.support.engine import Engine
+from tests.support.take_here import take_here
 
 pytestmark = pytest.mark.root
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engine import COMMAND, COUNTER, Engine
+from tests.support.engine import COMMAND, COUNTER, Engine
 
 pytestmark = [pytest.mark.root]
 

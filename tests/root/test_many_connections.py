@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COMMAND, Engine, eventually
+from tests.support.engine import COMMAND, Engine, eventually
 
 pytestmark = pytest.mark.root
 
-JOB = [sys.executable, "-u", Path(__file__).parents[1] / "jobs" / "connections.py"]
+JOB = [sys.executable, "-u", Path(__file__).parents[1] / "support/jobs/connections.py"]
 
 
 def goes_on(engine: Engine) -> None:

@@ -16,9 +16,9 @@ from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
-from tests.engine import Engine, alive, eventually, shadows_of
-from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills
-from tests.take_here import after, take_here
+from tests.support.engine import Engine, alive, eventually, shadows_of
+from tests.support.groups import control_group, inside, limit_memory, memory_used, oom_kills
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.network import lock, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.process.guard import Guard, repair_job
-from tests.mover import on
+from tests.support.mover import on
 
 pytestmark = pytest.mark.root
 _CLONE_NEWNET = 0x40000000

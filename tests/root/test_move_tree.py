@@ -26,12 +26,12 @@ from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.process import launch
 from cw_snapshot.snapshot.process.guard import TreeBusyError
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
-from tests.criu_variants import Variant, criu_of
-from tests.engine import alive, eventually
-from tests.mover import LIMITS, Job, Move, on
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.engine import alive, eventually
+from tests.support.mover import LIMITS, Job, Move, on
 
 pytestmark = pytest.mark.root
-MOVER = Path(__file__).parent.parent / "jobs" / "mover.py"
+MOVER = Path(__file__).parents[1] / "support/jobs/mover.py"
 MIB = 1 << 20
 
 

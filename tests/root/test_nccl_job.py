@@ -1,4 +1,4 @@
-"""Exact jobs over NCCL on one machine, with the real command and criu (tests/fake_nccl/harness.py)."""
+"""Exact jobs over NCCL on one machine, with the real command and criu (tests/support/fake_nccl)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from contextlib import contextmanager
 import pytest
 
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
-from tests.engine import COMMAND, Done, Engine
-from tests.fake_gpu import GPU, OTHER_GPU
-from tests.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
-from tests.lab.faulty import FAULTS
-from tests.prefork import forked
+from tests.support.engine import COMMAND, Done, Engine
+from tests.support.fake_gpu import GPU, OTHER_GPU
+from tests.support.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
+from tests.support.lab.faulty import FAULTS
+from tests.support.prefork import forked
 
 pytestmark = pytest.mark.root
 

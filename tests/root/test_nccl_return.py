@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import real_nccl
-from tests.engine import Engine
-from tests.fake_nccl.harness import TAKE, NcclJob, nccl_job, slow
+from tests.support import real_nccl
+from tests.support.engine import Engine
+from tests.support.fake_nccl.harness import TAKE, NcclJob, nccl_job, slow
 
 pytestmark = pytest.mark.root
 

@@ -16,9 +16,9 @@ from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network import netns
-from tests.engine import COUNTER, Engine, eventually
-from tests.shared import shared
-from tests.take_here import after, take_here
+from tests.support.engine import COUNTER, Engine, eventually
+from tests.support.shared import shared
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.images.metadata import platform_info
-from tests.criu_variants import Variant, criu_of
-from tests.engine import Engine, eventually
-from tests.mover import Job, Move
-from tests.root.next_node import WAITS, result, start
-from tests.take_here import take_here
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.engine import Engine, eventually
+from tests.support.mover import Job, Move
+from tests.support.root.next_node import WAITS, result, start
+from tests.support.take_here import take_here
 
 pytestmark = pytest.mark.root
 

@@ -19,7 +19,7 @@ from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.gpu.nccl import disabled_nics
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.preflight.machine import rdma_checks
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

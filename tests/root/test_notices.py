@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs, tree
-from tests.engine import Engine, eventually
-from tests.take_here import after, take_here
+from tests.support.engine import Engine, eventually
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 
@@ -25,7 +25,7 @@ WHO = ("leader", "thread")
 
 
 def documented() -> dict[str, str]:
-    """What the page says of each call of tests/jobs/blocked.c, by its name there."""
+    """What the page says of each call of tests/support/jobs/blocked.c, by its name there."""
     found = {}
     for row in re.findall(r"^\| [^|]+ \| (`[^|]+`) \| ([^|]+) \|$", PAGE.read_text(), re.MULTILINE):
         for name in re.findall(r"`([^`]+)`", row[0]):
@@ -38,7 +38,7 @@ def called(meaning: str) -> set[str]:
 
 
 class Return:
-    """One line of tests/jobs/blocked.c."""
+    """One line of tests/support/jobs/blocked.c."""
 
     def __init__(self, line: str) -> None:
         self.name, self.who, result, self.error, handlers, elapsed, asked = line.split()

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.engine import COMMAND, eventually
-from tests.users import Users
+from tests.support.engine import COMMAND, eventually
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

@@ -32,10 +32,10 @@ from cw_snapshot.snapshot.memory.shadows.keeper import ShadowKeeper
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import Engine, alive, eventually, shadows_of
-from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills, with_oom_group
-from tests.root.gpu_memory import GPU_MIB, anonymous_mib, gpu_job  # noqa: F401
-from tests.take_here import after
+from tests.support.engine import Engine, alive, eventually, shadows_of
+from tests.support.groups import control_group, inside, limit_memory, memory_used, oom_kills, with_oom_group
+from tests.support.root.gpu_memory import GPU_MIB, anonymous_mib, gpu_job  # noqa: F401
+from tests.support.take_here import after
 
 pytestmark = pytest.mark.root
 
@@ -65,7 +65,7 @@ STRUCK = """
 import os, sys
 from cw_snapshot.cli import main
 from cw_snapshot.snapshot.kernel import cgroups, vm_io
-from tests.groups import with_oom_group
+from tests.support.groups import with_oom_group
 cgroups.memory_groups, number = with_oom_group, int(sys.argv.pop(1))
 vm_io.ProcessMemory.read_into = lambda *_: os.kill(os.getpid(), number)
 main.run()

@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.kernel import procfs, tree, work_folder
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process import launch
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import COMMAND, Done, Engine, alive, eventually
+from tests.support.engine import COMMAND, Done, Engine, alive, eventually
 
 pytestmark = pytest.mark.root
 

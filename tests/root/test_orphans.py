@@ -15,12 +15,12 @@ import pytest
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.process import guard
-from tests.criu_variants import Variant, criu_of
-from tests.engine import Engine, alive, eventually
-from tests.mover import LIMITS, Job, Move
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.engine import Engine, alive, eventually
+from tests.support.mover import LIMITS, Job, Move
 
 pytestmark = pytest.mark.root
-MOVER = Path(__file__).parent.parent / "jobs" / "mover.py"
+MOVER = Path(__file__).parents[1] / "support/jobs/mover.py"
 
 HELPERS = """
 import ctypes, os, signal, subprocess, sys, threading, time

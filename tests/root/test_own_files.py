@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.root.next_node import result, start
+from tests.support.root.next_node import result, start
 
 pytestmark = pytest.mark.root
 

@@ -17,10 +17,10 @@ import pytest
 from cw_snapshot._system.native_folder import installed_native_folder
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import Engine
-from tests.stranger import NOBODY, as_nobody
-from tests.tensor_entries import checkpoint, versions
-from tests.users import Users, becoming
+from tests.support.engine import Engine
+from tests.support.stranger import NOBODY, as_nobody
+from tests.support.tensor_entries import checkpoint, versions
+from tests.support.users import Users, becoming
 
 pytestmark = pytest.mark.root
 
@@ -34,7 +34,7 @@ from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.tensors.publishing import VersionWriter
 from cw_snapshot.tensors.series import Series
-from tests.tensor_entries import PIECE, checkpoint, content
+from tests.support.tensor_entries import PIECE, checkpoint, content
 
 home = Path(sys.argv[1])
 settings.CONFIG_FILE = sys.argv[2]

@@ -22,8 +22,8 @@ from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.process import launch
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COMMAND, COUNTER, Engine, eventually
-from tests.users import PYTHON
+from tests.support.engine import COMMAND, COUNTER, Engine, eventually
+from tests.support.users import PYTHON
 
 pytestmark = pytest.mark.root
 

@@ -16,10 +16,10 @@ import pytest
 from cw_snapshot.coordinator.host.thread_priority import session_nice
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.kernel import procfs, tree
-from tests.engine import Engine, alive, eventually, shadows_of
-from tests.lab.caches import SlowStore
-from tests.s3 import servers
-from tests.s3.proxy import proxy_to
+from tests.support.engine import Engine, alive, eventually, shadows_of
+from tests.support.lab.caches import SlowStore
+from tests.support.s3 import servers
+from tests.support.s3.proxy import proxy_to
 
 pytestmark = pytest.mark.root
 

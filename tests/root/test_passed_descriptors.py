@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.root.next_node import result, start
+from tests.support.root.next_node import result, start
 
 pytestmark = pytest.mark.root
 

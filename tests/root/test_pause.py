@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine
+from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 
-PAUSE_MODULES = Path(__file__).parent.parent / "pause_modules.py"
+PAUSE_MODULES = Path(__file__).parents[1] / "support/pause_modules.py"
 JOB = """
 import itertools, os, time
 os.mkfifo("fifo")

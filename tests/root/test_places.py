@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually
+from tests.support.engine import Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Done, Engine
-from tests.stranger import NOBODY, as_nobody
+from tests.support.engine import Done, Engine
+from tests.support.stranger import NOBODY, as_nobody
 
 pytestmark = pytest.mark.root
 

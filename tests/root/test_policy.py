@@ -15,11 +15,11 @@ import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COUNTER, Engine, consecutive, eventually, warnings_in
+from tests.support.engine import COUNTER, Engine, consecutive, eventually, warnings_in
 
 pytestmark = pytest.mark.root
 
-DIE = Path(__file__).parent.parent / "die.py"
+DIE = Path(__file__).parents[1] / "support/die.py"
 RUNNER = """
 import sys
 from cw_snapshot.cli import main

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, consecutive, eventually
+from tests.support.engine import Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
 

@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COMMAND, COUNTER, Engine, eventually
+from tests.support.engine import COMMAND, COUNTER, Engine, eventually
 
 pytestmark = pytest.mark.root
 

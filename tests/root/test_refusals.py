@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import COMMAND, Engine, eventually, states
+from tests.support.engine import COMMAND, Engine, eventually, states
 
 pytestmark = pytest.mark.root
 
@@ -275,7 +275,7 @@ def test_a_storm_of_sigcont_gives_a_right_snapshot_or_none(engine: Engine, built
     storm.kill()
     storm.wait()
     assert set(outcomes) <= {0, 4}, outcomes
-    from tests.root.regions import assert_whole
+    from tests.support.root.regions import assert_whole
 
     assert_whole(engine.wait_lines("regions", 10))
     engine.stop("regions")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, eventually
-from tests.groups import control_group
-from tests.root.regions import assert_whole
+from tests.support.engine import Engine, eventually
+from tests.support.groups import control_group
+from tests.support.root.regions import assert_whole
 
 pytestmark = pytest.mark.root
 

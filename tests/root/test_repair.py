@@ -12,10 +12,10 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.termination import killed_on_purpose
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import COUNTER, eventually
-from tests.lab.faults import stop_wholly
-from tests.root.kill_table import assert_unharmed, die, stopped, tables
-from tests.root.repair import MID_FORK, SPARSE
+from tests.support.engine import COUNTER, eventually
+from tests.support.lab.faults import stop_wholly
+from tests.support.root.kill_table import assert_unharmed, die, stopped, tables
+from tests.support.root.repair import MID_FORK, SPARSE
 
 pytestmark = pytest.mark.root
 

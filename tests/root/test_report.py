@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COMMAND, COUNTER, Engine
-from tests.root.kill_table import die
+from tests.support.engine import COMMAND, COUNTER, Engine
+from tests.support.root.kill_table import die
 
 pytestmark = pytest.mark.root
 

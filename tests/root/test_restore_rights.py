@@ -20,7 +20,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.process import launch as launching
 from cw_snapshot.snapshot.restore import tree_restore as node_restore
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COUNTER, Engine, eventually
+from tests.support.engine import COUNTER, Engine, eventually
 
 pytestmark = pytest.mark.root
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from tests.engine import COMMAND, COUNTING_PINS, Engine, consecutive, eventually, shadows_of, states
-from tests.groups import control_group
-from tests.root.stops import paused_and_gone
-from tests.root.users_and_places import PYTHON
+from tests.support.engine import COMMAND, COUNTING_PINS, Engine, consecutive, eventually, shadows_of, states
+from tests.support.groups import control_group
+from tests.support.root.stops import paused_and_gone
+from tests.support.root.users_and_places import PYTHON
 
 pytestmark = pytest.mark.root
 

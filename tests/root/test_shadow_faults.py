@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault, ShadowStep
-from tests.engine import Engine
-from tests.root.regions import assert_whole
-from tests.take_here import take_here
+from tests.support.engine import Engine
+from tests.support.root.regions import assert_whole
+from tests.support.take_here import take_here
 
 pytestmark = pytest.mark.root
 

@@ -24,12 +24,12 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.criu_variants import Variant, criu_of
-from tests.daemons import ask, collector, command
-from tests.engine import Engine, eventually
-from tests.mover import Job, Move
-from tests.open_files import open_files
-from tests.users import PYTHON, Users
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.daemons import ask, collector, command
+from tests.support.engine import Engine, eventually
+from tests.support.mover import Job, Move
+from tests.support.open_files import open_files
+from tests.support.users import PYTHON, Users
 
 pytestmark = pytest.mark.root
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import fake_gpu
-from tests.engine import Engine
-from tests.users import Users
+from tests.support import fake_gpu
+from tests.support.engine import Engine
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import COUNTER, Engine, consecutive, eventually
-from tests.root.state_in_files import about, start
+from tests.support.engine import COUNTER, Engine, consecutive, eventually
+from tests.support.root.state_in_files import about, start
 
 pytestmark = pytest.mark.root
 

@@ -9,8 +9,8 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.browser import chromium
-from tests.engine import COMMAND, eventually
+from tests.support.browser import chromium
+from tests.support.engine import COMMAND, eventually
 
 pytestmark = pytest.mark.root
 

@@ -17,9 +17,9 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import COUNTER, Engine, alive, eventually, shadows_of, states
-from tests.root.stops import paused_and_gone
-from tests.take_here import after, take_here
+from tests.support.engine import COUNTER, Engine, alive, eventually, shadows_of, states
+from tests.support.root.stops import paused_and_gone
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import COUNTER, Engine, consecutive, eventually, states, whole_lines
-from tests.take_here import after, take_here
+from tests.support.engine import COUNTER, Engine, consecutive, eventually, states, whole_lines
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 
-TRAFFIC = Path(__file__).parents[1] / "jobs" / "traffic.py"
+TRAFFIC = Path(__file__).parents[1] / "support/jobs/traffic.py"
 
 
 @pytest.mark.every_criu

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import TRAIN, Engine, eventually, losses, warnings_in
 from tests.root.conftest import TRAINING, compare, ended
+from tests.support.engine import TRAIN, Engine, eventually, losses, warnings_in
 
 pytestmark = pytest.mark.root
 

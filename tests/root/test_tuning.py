@@ -17,17 +17,17 @@ from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.process.attributes import tcp_options
 from cw_snapshot.snapshot.process.attributes.records import TcpOptions
-from tests.criu_variants import Variant, criu_of
-from tests.engine import Engine, eventually, whole_lines
-from tests.mover import Job, Move
-from tests.root.tuning import CPUS, allocation
-from tests.users import Users
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.engine import Engine, eventually, whole_lines
+from tests.support.mover import Job, Move
+from tests.support.root.tuning import CPUS, allocation
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 
 
 def told(log: Callable[[], list[str]], threads: int = 3) -> dict[str, dict[str, str]]:
-    """What each thread of tests/jobs/tuned.c says from now on."""
+    """What each thread of tests/support/jobs/tuned.c says from now on."""
     before = len(log())
 
     def thrice() -> bool:  # the first line may have been begun before a take

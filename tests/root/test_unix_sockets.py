@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.criu_variants import Variant, criu_of
-from tests.daemons import ask, collector, command, stop_and_keep, warnings
-from tests.engine import Engine
-from tests.mover import Job, Move, on
-from tests.root.export import export
-from tests.root.export import start as start_script
-from tests.users import Users
+from tests.support.criu_variants import Variant, criu_of
+from tests.support.daemons import ask, collector, command, stop_and_keep, warnings
+from tests.support.engine import Engine
+from tests.support.mover import Job, Move, on
+from tests.support.root.export import export
+from tests.support.root.export import start as start_script
+from tests.support.users import Users
 
 pytestmark = pytest.mark.root
 

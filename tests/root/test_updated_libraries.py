@@ -21,11 +21,11 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COMMAND, Engine, eventually
-from tests.patching import mapped, patch_script
-from tests.root.export import export, start
-from tests.take_here import after, take_here
-from tests.users import PYTHON, Users
+from tests.support.engine import COMMAND, Engine, eventually
+from tests.support.patching import mapped, patch_script
+from tests.support.root.export import export, start
+from tests.support.take_here import after, take_here
+from tests.support.users import PYTHON, Users
 
 pytestmark = pytest.mark.root
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from tests.engine import Engine, eventually
-from tests.users import PYTHON, Users, trail
+from tests.support.engine import Engine, eventually
+from tests.support.users import PYTHON, Users, trail
 
 pytestmark = pytest.mark.root
 

@@ -25,8 +25,8 @@ from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.engine import COUNTER, Engine, alive, eventually, warnings_in
-from tests.users import PYTHON, Users, trail
+from tests.support.engine import COUNTER, Engine, alive, eventually, warnings_in
+from tests.support.users import PYTHON, Users, trail
 
 pytestmark = pytest.mark.root
 

@@ -15,9 +15,9 @@ from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limi
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from tests.engine import COUNTER, Engine, consecutive, eventually, whole_lines
-from tests.root.users_and_places import PYTHON
-from tests.taken_connection import CONNECT, taken_by_stranger
+from tests.support.engine import COUNTER, Engine, consecutive, eventually, whole_lines
+from tests.support.root.users_and_places import PYTHON
+from tests.support.taken_connection import CONNECT, taken_by_stranger
 
 pytestmark = pytest.mark.root
 

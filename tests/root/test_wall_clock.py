@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.build import compile_c
-from tests.engine import eventually
+from tests.support.build import compile_c
+from tests.support.engine import eventually
 
 pytestmark = pytest.mark.root
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, consecutive, eventually
-from tests.root.state_in_files import about, start
-from tests.root.written_files import FRESH_FILES, segments
+from tests.support.engine import Engine, consecutive, eventually
+from tests.support.root.state_in_files import about, start
+from tests.support.root.written_files import FRESH_FILES, segments
 
 __all__ = ["segments"]  # fixtures
 

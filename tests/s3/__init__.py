@@ -1,4 +1,1 @@
-import os
-
-# botocore signs with awscrt where that is installed, as it is for these tests. Most users don't have it.
-os.environ.setdefault("BOTO_DISABLE_CRT", "true")
+import tests.support.s3  # noqa: F401 - it chooses how botocore signs, before botocore is imported

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.s3 import servers
-from tests.s3.servers import KEYS, Server
+from tests.support.s3 import servers
+from tests.support.s3.servers import KEYS, Server
 
 
 @pytest.fixture(autouse=True)

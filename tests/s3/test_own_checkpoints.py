@@ -16,13 +16,13 @@ from cw_snapshot.storage.encryption.cipher import SALT_SIZE
 from cw_snapshot.storage.encryption.keys import KeyFile
 from cw_snapshot.storage.format.packs import HEADER_SIZE
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
-from tests.engine import Engine, eventually, warnings_in
-from tests.s3.proxy import Fault, proxy_to
-from tests.s3.servers import BUCKET, KEYS, Server
+from tests.support.engine import Engine, eventually, warnings_in
+from tests.support.s3.proxy import Fault, proxy_to
+from tests.support.s3.servers import BUCKET, KEYS, Server
 
 pytestmark = [pytest.mark.root]
 
-JOB = Path(__file__).parents[1] / "jobs" / "own_checkpoints.py"
+JOB = Path(__file__).parents[1] / "support/jobs/own_checkpoints.py"
 STEPS = 6
 
 

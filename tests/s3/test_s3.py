@@ -6,8 +6,8 @@ import pytest
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.s3 import open_s3
-from tests.s3.servers import Server
-from tests.storage.backend_conformance import BackendConformance
+from tests.support.s3.servers import Server
+from tests.support.storage.backend_conformance import BackendConformance
 
 
 class TestSeaweedfs(BackendConformance):

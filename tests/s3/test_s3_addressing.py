@@ -12,8 +12,8 @@ import pytest
 
 from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.errors import StoreError
-from tests.s3.proxy import Proxy, Status, proxy_to
-from tests.s3.servers import BUCKET, LOOPBACK, Server
+from tests.support.s3.proxy import Proxy, Status, proxy_to
+from tests.support.s3.servers import BUCKET, LOOPBACK, Server
 
 NAME = "store.test"
 

@@ -38,11 +38,11 @@ from cw_snapshot.storage.errors import (
     StoreKeysError,
     StoreUnreachableError,
 )
-from tests.cli.conftest import Run, repository, run, state  # noqa: F401  # fixtures
-from tests.s3.memory_store import server_context
-from tests.s3.proxy import Fault, Proxy, Status, proxy_to
-from tests.s3.servers import BUCKET, KEYS, Server
-from tests.storage.storage_doubles import SMALL_CHUNKS, random_pages, sound, take
+from tests.support.cli.fixtures import Run, repository, run, state  # noqa: F401  # fixtures
+from tests.support.s3.memory_store import server_context
+from tests.support.s3.proxy import Fault, Proxy, Status, proxy_to
+from tests.support.s3.servers import BUCKET, KEYS, Server
+from tests.support.storage.doubles import SMALL_CHUNKS, random_pages, sound, take
 
 VERBS: dict[str, Callable[[S3Backend], object]] = {
     "put": lambda store: store.put("a", b"data"),

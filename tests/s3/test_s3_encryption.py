@@ -11,9 +11,9 @@ from botocore.client import BaseClient
 from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreDeniedError, StoreError
-from tests.s3.proxy import Proxy, Status, proxy_to
-from tests.s3.servers import BUCKET, Server
-from tests.storage.storage_doubles import SMALL_CHUNKS, random_pages, sound, take
+from tests.support.s3.proxy import Proxy, Status, proxy_to
+from tests.support.s3.servers import BUCKET, Server
+from tests.support.storage.doubles import SMALL_CHUNKS, random_pages, sound, take
 
 KEY = "arn:aws:kms:us-east-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab"
 HEADER = b"\r\nx-amz-server-side-encryption"

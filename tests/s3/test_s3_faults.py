@@ -22,9 +22,9 @@ from cw_snapshot.storage.errors import (
     StoreKeysError,
     StoreUnreachableError,
 )
-from tests.s3 import servers
-from tests.s3.proxy import Close, Cut, Fault, Proxy, Slow, Status, Swallow, Without, proxy_to
-from tests.s3.servers import BUCKET, Server
+from tests.support.s3 import servers
+from tests.support.s3.proxy import Close, Cut, Fault, Proxy, Slow, Status, Swallow, Without, proxy_to
+from tests.support.s3.servers import BUCKET, Server
 
 DATA = secrets.token_bytes(300_000)
 PASSING = [

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from tests.engine import Engine, consecutive
-from tests.lab.cluster import EXCHANGE, Cluster, by_step
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
-from tests.s3 import servers
-from tests.s3.proxy import Proxy, Status, proxy_to
-from tests.s3.servers import BUCKET, KEYS, Server
+from tests.support.engine import Engine, consecutive
+from tests.support.lab.cluster import EXCHANGE, Cluster, by_step
+from tests.support.s3 import servers
+from tests.support.s3.proxy import Proxy, Status, proxy_to
+from tests.support.s3.servers import BUCKET, KEYS, Server
 
 pytestmark = [pytest.mark.root]
 

@@ -11,8 +11,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import RepositoryExistsError
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
-from tests.s3.servers import Server
-from tests.storage.storage_doubles import SMALL_CHUNKS, manifest_of, pages_of, pour, random_pages, take
+from tests.support.s3.servers import Server
+from tests.support.storage.doubles import SMALL_CHUNKS, manifest_of, pages_of, pour, random_pages, take
 
 
 @pytest.mark.parametrize(("server", "honours"), [("seaweedfs", True), ("moto", True), ("rclone", False)])

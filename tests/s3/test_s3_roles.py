@@ -23,8 +23,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreKeysError
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from tests.coordinator.page_workers.parallel_writer import GIB, MIB, store_files
-from tests.s3.servers import LOOPBACK, Server
+from tests.support.coordinator.parallel_writer import GIB, MIB, store_files
+from tests.support.s3.servers import LOOPBACK, Server
 
 
 class RoleService(ThreadingHTTPServer):

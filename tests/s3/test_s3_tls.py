@@ -28,9 +28,9 @@ from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.writer import TreeWriter
-from tests.s3.memory_store import MemoryStore, Request, memory_store
-from tests.s3.servers import Server
-from tests.storage.storage_doubles import SMALL_CHUNKS
+from tests.support.s3.memory_store import MemoryStore, Request, memory_store
+from tests.support.s3.servers import Server
+from tests.support.storage.doubles import SMALL_CHUNKS
 
 DATA = os.urandom(16 << 20)
 RECORDS, BLOCKS = len(DATA) >> 14, len(DATA) >> 17

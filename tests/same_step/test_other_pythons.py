@@ -13,9 +13,9 @@ import pytest
 
 from cw_snapshot.coordinator.node.same_step.hooks import find_ranks
 from cw_snapshot.same_step import plan
-from tests.containers.image import cached
 from tests.install.roots import run
-from tests.same_step.replay import skipped
+from tests.support.containers.image import cached
+from tests.support.same_step.replay import skipped
 
 pytestmark = pytest.mark.slow
 HERE, HOOK = Path(__file__).parent, Path(plan.__file__).parent

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.same_step.replay import skipped
+from tests.support.same_step.replay import skipped
 
 HERE, REFUSED = Path(__file__).parent, 86
 

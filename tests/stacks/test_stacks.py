@@ -20,12 +20,12 @@ from typing import Any
 import pytest
 
 from cw_snapshot.lab import labs
-from tests import fake_gpu, real_nccl
-from tests.criu_variants import Variant
-from tests.engine import Engine, eventually, require_criu
-from tests.lab.cluster import Program
 from tests.programs import trial
 from tests.stacks.training import INSTALLED, JOBS, PYTHON, RANKS, Gpus, Training
+from tests.support import fake_gpu, real_nccl
+from tests.support.criu_variants import Variant
+from tests.support.engine import Engine, eventually, require_criu
+from tests.support.lab.cluster import Program
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.lab.labs import Lab
-from tests import fake_gpu
-from tests.engine import Engine, eventually, losses
-from tests.lab.cluster import Cluster, by_step
-from tests.open_files import open_files
+from tests.support import fake_gpu
+from tests.support.engine import Engine, eventually, losses
+from tests.support.lab.cluster import Cluster, by_step
+from tests.support.open_files import open_files
 
 INSTALLED = Path(__file__).parents[2] / ".venv" / "stacks"
 PYTHON = INSTALLED / "bin" / "python"

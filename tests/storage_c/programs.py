@@ -5,8 +5,8 @@ from __future__ import annotations
 import platform
 from pathlib import Path
 
-from tests.build import compile_c
 from tests.criu_cow_c.conftest import SANITIZERS
+from tests.support.build import compile_c
 
 SOURCES = Path(__file__).parents[2] / "native/storage"
 

@@ -3,8 +3,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.build import compile_c
 from tests.criu_cow_c.conftest import SANITIZERS
+from tests.support.build import compile_c
 
 
 def test_nothing_is_touched_beyond_the_tables(tmp_path: Path) -> None:

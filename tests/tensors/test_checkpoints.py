@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import real_nccl
+from tests.support import real_nccl
 
 CASES = Path(__file__).with_name("checkpoint_cases.py")
 

@@ -1,4 +1,7 @@
-"""Checkpoints and weights that an earlier release wrote stay readable. See tests/storage/golden/README.md."""
+"""Checkpoints and weights that an earlier release wrote stay readable.
+
+See tests/unit/storage/golden/README.md.
+"""
 
 import json
 import shutil
@@ -15,7 +18,7 @@ from cw_snapshot.tensors.folder import FolderCopy
 from cw_snapshot.tensors.replica import Replica
 from cw_snapshot.tensors.series import Series
 
-GOLDEN = Path(__file__).parents[1] / "storage/golden"
+GOLDEN = Path(__file__).parents[1] / "unit/storage/golden"
 EXPECTED = json.loads((GOLDEN / "tensors.json").read_text())
 
 

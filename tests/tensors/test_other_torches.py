@@ -14,8 +14,8 @@ import pytest
 import zstandard
 
 from cw_snapshot._system.native_folder import installed_native_folder
-from tests.containers.image import cached
 from tests.install.roots import run
+from tests.support.containers.image import cached
 
 PROJECT = Path(__file__).parents[2]
 VERSIONS = (PROJECT / "src/cw_snapshot/torch/_torch_versions.py").read_text()

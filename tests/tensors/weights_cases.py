@@ -209,7 +209,7 @@ def case_transformers_loads_the_folder_of_weights_and_of_a_checkpoint():
 
 
 def case_the_values_of_a_golden_checkpoint():
-    shutil.copytree(Path(__file__).parents[1] / "storage/golden/tensors", REPOSITORY, dirs_exist_ok=True)
+    shutil.copytree(Path(__file__).parents[1] / "unit/storage/golden/tensors", REPOSITORY, dirs_exist_ok=True)
     expected = {
         "step": 100,
         "betas": (0.9, 0.95),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.build import WARNINGS, compile_c
+from tests.support.build import WARNINGS, compile_c
 
 HERE = Path(__file__).parent
 

@@ -14,9 +14,9 @@ import pytest
 from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.native import program
-from tests import fake_nccl
-from tests.build import compile_c
-from tests.engine import eventually
+from tests.support import fake_nccl
+from tests.support.build import compile_c
+from tests.support.engine import eventually
 from tests.verbs import HERE, build_job
 
 ROUND = "connect write destroy"

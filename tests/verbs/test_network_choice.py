@@ -16,10 +16,10 @@ import pytest
 from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
-from tests import fake_nccl, real_nccl
-from tests.build import compile_c
 from tests.nccl_ckpt_c.conftest import Rank, each, take, until
-from tests.rdma_fabric import Fabric, Nic
+from tests.support import fake_nccl, real_nccl
+from tests.support.build import compile_c
+from tests.support.rdma_fabric import Fabric, Nic
 
 WARNING = "WARNING: NCCL RUNS ON TCP"
 NEW_ID = "call('GetUniqueId', byref(made := UniqueId())) or list(bytes(made))"

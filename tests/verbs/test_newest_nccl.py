@@ -16,8 +16,8 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.environment import NEEDED
 from cw_snapshot.snapshot.native import program
-from tests.build import compile_c
-from tests.rdma_fabric import Fabric
+from tests.support.build import compile_c
+from tests.support.rdma_fabric import Fabric
 from tests.verbs import HERE, own_transport
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]

@@ -21,8 +21,8 @@ from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.images.metadata import platform_info
 from cw_snapshot.storage.catalog.bad_marks import mark_bad
 from cw_snapshot.storage.catalog.repository import Repository
-from tests.containers.runtimes import Podman
-from tests.engine import Engine
+from tests.support.containers.runtimes import Podman
+from tests.support.engine import Engine
 
 GOLDEN = Path(__file__).parent
 PLACE = Path("/var/tmp/cw-snapshot-golden")

@@ -1,1 +1,0 @@
-"""The processes that store and restore large ranks."""

@@ -1,1 +1,0 @@
-"""How owners share a node."""

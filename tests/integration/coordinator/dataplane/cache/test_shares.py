@@ -1,0 +1,109 @@
+"""Snapshots that are cached tree by tree: what survives, and what the coordinator sends and receives."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
+from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
+from cw_snapshot.coordinator.dataplane.cache.shares import commit_keepers
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.format.commit import Commit
+from tests.support.coordinator.simulated import SimulatedNodes
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[SimulatedNodes]:
+    """Two groups."""
+    with closing(SimulatedNodes(tmp_path, 10)) as made:
+        yield made
+
+
+def listed(nodes: SimulatedNodes) -> list[Commit]:
+    with patch.object(Cluster, "load", return_value=nodes):
+        cached = CachedSnapshots(replace(nodes.settings, cluster=Path("unused")))
+    return cached.recoverable(nodes.repository, ())
+
+
+def without(nodes: SimulatedNodes, *dead: str) -> list[str]:
+    return [node for node in nodes.nodes if node not in dead]
+
+
+@pytest.mark.parametrize("older", [set(), {"n0003"}])
+def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes, older: set[str]) -> None:
+    nodes.older = older
+    nodes.take(durable=True)
+    shutil.rmtree(nodes.cache("n0001").folder)  # it reuses packs that it must fetch again
+    pending = nodes.take()
+    assert [commit.snapshot for commit in listed(nodes)] == [pending.snapshot]
+    pins = [nodes.cache(node).entries()[0].read_pin() for node in nodes.nodes]
+    assert {pin["schema"] for pin in pins} == {f"cw-snapshot/cache-pin/{1 if older else 2}"}
+    shutil.rmtree(nodes.store)
+    for tree, dead in enumerate(nodes.nodes):
+        with nodes.sources(without(nodes, dead)) as found:
+            assert [one.commit.snapshot for one in found.snapshots] == [pending.snapshot]
+            assert nodes.restore(found, tree, "spare") == {"peers"}
+            assert "cache" in nodes.restore(found, (tree + 1) % 10, nodes.nodes[(tree + 1) % 10])
+
+
+def test_slow_agents_are_waited_for_if_the_store_is_away(nodes: SimulatedNodes) -> None:
+    def slowly(cluster, questions, limit):
+        late = dict.fromkeys(questions, UsageError(what="no answer in time"))
+        return late if limit <= cache_inventory.SHORT_TIMEOUT else ask(cluster, questions, limit)
+
+    pending, ask = nodes.take(durable=True), cache_inventory.ask_caches
+    shutil.rmtree(nodes.store)
+    with patch.object(cache_inventory, "ask_caches", slowly), nodes.sources(nodes.nodes) as found:
+        assert [one.commit.snapshot for one in found.snapshots] == [pending.snapshot]
+
+
+def test_a_share_that_two_dead_nodes_held_counts_only_if_the_store_has_it(nodes: SimulatedNodes) -> None:
+    pending, alive = nodes.take(), without(nodes, "n0001", "n0002")
+    with nodes.sources(alive) as found:
+        assert "store" in nodes.restore(found, 1, "spare")
+        assert nodes.restore(found, 9, "n0009") <= {"cache", "peers"}
+    nodes.repository.backend.delete(f"manifests/{pending.nodes[1].digest}")
+    with nodes.sources(alive) as found:
+        assert not found.snapshots and "no living node has 1 of its 10 trees" in found.notes[0]
+
+
+def test_a_snapshot_is_not_offered_without_its_commit_or_one_of_its_packs(nodes: SimulatedNodes) -> None:
+    nodes.take()
+    with nodes.sources(without(nodes, *commit_keepers(nodes.nodes))) as found:
+        assert not found.snapshots and "no living node has its commit" in found.notes[0]
+    for node in ("n0004", "n0005"):
+        assert listed(nodes)
+        for pack in nodes.cache(node).folder.glob("*/*/packs_*"):
+            pack.unlink()
+    assert not listed(nodes)
+
+
+@pytest.mark.parametrize("most", [24, pytest.param(80, marks=pytest.mark.slow)])
+def test_a_nodes_messages_grow_neither_with_the_nodes_nor_with_its_packs(tmp_path: Path, most: int) -> None:
+    def bytes_a_node(count: int, packs: int) -> list[float]:
+        def counted() -> float:
+            total = nodes.message_bytes.total()
+            nodes.message_bytes.clear()
+            return total / count
+
+        with closing(SimulatedNodes(tmp_path / f"{count:02}-{packs:02}", count, packs)) as nodes:
+            nodes.take()
+            take = counted()
+            assert listed(nodes)
+            listing = counted()
+            with nodes.sources(nodes.nodes) as found:
+                for tree, node in enumerate(nodes.nodes):
+                    nodes.restore(found, tree, node)
+            return [take, listing, counted()]
+
+    few = bytes_a_node(8, 1)
+    for many in (bytes_a_node(most, 1), bytes_a_node(8, 10)):
+        assert all(more <= 1.1 * less for less, more in zip(few, many, strict=True)), (few, many)

@@ -1,0 +1,1 @@
+"""What tests share: fixtures, helpers, jobs, and stand-ins for hardware."""

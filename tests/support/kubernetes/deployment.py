@@ -1,0 +1,206 @@
+"""Installs deploy/kubernetes as docs/guides/kubernetes.md says, and runs its examples with a cheap
+training.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.support.coordinator.health_issues import build_nvml
+from tests.support.engine import whole_lines
+from tests.support.kubernetes import images
+from tests.support.kubernetes.cluster import NODES, Kubernetes, until
+
+DEPLOY = images.CHECKOUT / "deploy/kubernetes"
+STEPS = 600
+_SENSORS = "/var/lib/cw-snapshot/sensors"
+_POLICY = """\
+version: 1
+policies:
+  - name: leave-early
+    selector: {scheduler: kubernetes, namespace: "cordon*", pod_labels: {team: nlp}, pod_owner: Job/*}
+    triggers: [on_drain]
+    after_notice: stop
+  - name: on-eviction
+    selector: {scheduler: kubernetes, namespace: "evict*"}
+    triggers: [on_eviction]
+    after_notice: stop
+  - name: healing
+    selector: {scheduler: kubernetes, namespace: "healing*"}
+    triggers: [on_drain]
+    migrate: {on: [drain, gpu], every: 2s, per_hour: 9, cool_down: 5s, drain_source: true}
+  - name: scheduled
+    selector: {scheduler: kubernetes, namespace: "scheduled*"}
+    schedule: {every: 10s}
+    retention: {keep_last: 1}
+  - name: others
+    selector: {scheduler: kubernetes}
+    triggers: [on_drain]
+"""
+# The cluster has no DNS, so rank 0 leaves its address in a file.
+_TRAIN = f"""
+export RANK=${{JOB_COMPLETION_INDEX:-0}} MASTER_PORT=29500
+echo begun
+[ $RANK != 0 ] || echo $POD_IP >/data/master
+until [ -s /data/master ]; do sleep 0.2; done
+read MASTER_ADDR </data/master; export MASTER_ADDR
+python3 /exchange.py --out /data --steps {STEPS} --slow-while /data/slow && echo done
+"""
+
+
+def host_folders(paths: list[str]) -> tuple[list[Any], list[Any]]:
+    """Volumes and mounts that show folders of the node at their own paths."""
+    volumes = [{"name": f"host{n}", "hostPath": {"path": path}} for n, path in enumerate(paths)]
+    mounts = [
+        {"name": f"host{n}", "mountPath": path, "readOnly": path in images.AGENT_MOUNTS}
+        for n, path in enumerate(paths)
+    ]
+    return volumes, mounts
+
+
+def sensors(cluster: Kubernetes, node: str) -> Path:
+    """The folder of a node's stand-in for NVML; see tests/support/coordinator/fake_nvml.c."""
+    return cluster.folder / node / _SENSORS[1:]
+
+
+def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
+    """Install or update the agents, and wait for them.
+
+    :param store: False for the arguments of the manifests that were released before the store.
+    """
+    overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
+    if not overlay.exists():
+        overlay.mkdir()
+        manual = (images.CHECKOUT / "docs/guides/kubernetes.md").read_text().splitlines()
+        openssl = next(line for line in manual if line.startswith("$ openssl")).split()[1:]
+        subprocess.run(openssl, cwd=overlay, check=True, capture_output=True)
+        init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]
+        subprocess.run(init, check=True)
+        for node in NODES:
+            sensors(cluster, node).parent.mkdir(0o700)
+            sensors(cluster, node).mkdir()
+            nvml = build_nvml(sensors(cluster, node))
+        (overlay / "nvml.env").write_text(
+            f"FAKE_NVML={_SENSORS}\nCW_SNAPSHOT_LIBNVML={_SENSORS}/{nvml.name}\n"
+        )
+    (overlay / "policy.yaml").write_text(_POLICY)
+    volumes, mounts = host_folders([*images.AGENT_MOUNTS, str(repository)])
+    pod = {
+        "volumes": volumes,
+        "initContainers": [{"name": "join", "volumeMounts": mounts}],
+        "containers": [{"name": name, "volumeMounts": mounts} for name in ("agent", "policy", "peers")],
+    }
+    if not store:
+        peers = ["kubernetes-peers", "--service=$(NAMESPACE)/agents", "/run/peers"]
+        pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority=/authority"]
+        pod["containers"][2]["args"] = peers
+    ours = {"namespace": "cw-snapshot"}
+    patch = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "agent", **ours}}
+    spec = {"template": {"spec": pod}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}}}
+    settings = [f"CW_SNAPSHOT_REPOSITORY={repository}", "CW_SNAPSHOT_MAX_PAUSE=60s"]
+    kustomization = {
+        "resources": [os.path.relpath(DEPLOY / "base", overlay)],
+        "components": [os.path.relpath(DEPLOY / name, overlay) for name in components],
+        "images": [{"name": "localhost/cw-snapshot", "newTag": images.TAG}],
+        "configMapGenerator": [
+            {"name": "settings", "behavior": "merge", "literals": settings, "envs": ["nvml.env"], **ours},
+            {"name": "policy", "behavior": "replace", "files": ["policy.yaml"], **ours},
+        ],
+        "secretGenerator": [{"name": "authority", "files": ["tls.crt", "tls.key"], **ours}],
+        "patches": [{"patch": yaml.safe_dump({**patch, "spec": spec})}],
+    }
+    (overlay / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
+    cluster.kubectl("apply", "-k", overlay)
+    wait_for_agents(cluster)
+
+
+def wait_for_agents(cluster: Kubernetes) -> None:
+    cluster.kubectl("rollout", "status", "-n", "cw-snapshot", "daemonset/agent", "--timeout=240s")
+
+
+def in_agent(cluster: Kubernetes, node: str, *words: str) -> list[str | Path]:
+    """The arguments with which kubectl runs cw-snapshot in a node's agent."""
+    pod = next(p["metadata"]["name"] for p in cluster.pods("cw-snapshot") if p["spec"]["nodeName"] == node)
+    program = "cw-snapshot" if images.RELEASED else images.CHECKOUT / ".venv/bin/cw-snapshot"
+    return ["exec", "-n", "cw-snapshot", pod, "--", program, *words]
+
+
+def on_node(cluster: Kubernetes, node: str, *words: str) -> str:
+    return cluster.kubectl(*in_agent(cluster, node, *words))
+
+
+class Tenant:
+    """A namespace under Pod Security's `restricted`, with the claims `cws` and `data`."""
+
+    def __init__(self, cluster: Kubernetes, name: str) -> None:
+        self.cluster, self.name, self.data = cluster, name, cluster.folder / f"data-{name}"
+        self.data.mkdir()
+        os.chown(self.data, 1000, 1000)
+        (self.data / "slow").touch()
+        metadata = {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        claim = (DEPLOY / "examples/claim.yaml").read_text().replace("training", name)
+        data = claim.replace("cws", "data").replace("/opt/data", str(self.data))
+        claims = yaml.safe_load_all(f"{claim}---\n{data.replace('ReadOnly', 'ReadWrite')}")
+        cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}, *claims)
+
+    def kubectl(self, *words: object) -> str:
+        return self.cluster.kubectl("-n", self.name, *words)
+
+    def example(self, file: str) -> Any:
+        """The example Job, or the Job that JobSet's controller makes of the example JobSet."""
+        shipped = next(yaml.safe_load_all((DEPLOY / "examples" / file).read_text()))
+        spec = shipped["spec"]
+        if shipped["kind"] == "JobSet":
+            spec = spec["replicatedJobs"][0]["template"]["spec"]
+        container = spec["template"]["spec"]["containers"][0]
+        container["command"] = [word for word in container["command"] if word != "--gpu"]
+        container["args"] = ["sh", "-c", _TRAIN]
+        container["env"] = [
+            {"name": "WORLD_SIZE", "value": str(spec.get("completions", 1))},
+            {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
+        ]
+        spec["template"]["metadata"] = {"labels": {"team": "nlp"}}
+        metadata = {**shipped["metadata"], "namespace": self.name}
+        return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}
+
+    def all_pods(self) -> list[Any]:
+        """The pods of the training, without spares."""
+        return [pod for pod in self.cluster.pods(self.name) if "team" in pod["metadata"]["labels"]]
+
+    def pods(self, phase: str) -> list[Any]:
+        return [pod for pod in self.all_pods() if pod["status"]["phase"] == phase]
+
+    def training(self, count: int = 1, after: list[Any] | None = None) -> list[Any]:
+        """Wait until `count` pods other than `after` make steps; returns them."""
+        old = {name_of(pod) for pod in after or []}
+
+        def new() -> list[Any]:
+            pods = [pod for pod in self.all_pods() if name_of(pod) not in old]
+            for pod in pods:
+                assert pod["status"]["phase"] != "Failed", self.kubectl("logs", name_of(pod))
+            return pods if [pod["status"]["phase"] for pod in pods] == ["Running"] * count else []
+
+        until(f"{count} new pods run", new)
+        steps = len(losses(self.data).get("losses.0", []))
+        until("the job makes steps", lambda: new() and len(losses(self.data).get("losses.0", [])) > steps + 2)
+        return new()
+
+    def finish(self) -> list[str]:
+        """Let the job run to its end; returns the words that its last pods printed, without cw-standby's."""
+        (self.data / "slow").unlink()
+        self.kubectl("wait", "--for=condition=Complete", "job", "--all", "--timeout=120s")
+        logs = "".join(self.kubectl("logs", name_of(pod)) for pod in self.pods("Succeeded"))
+        return [line for line in logs.splitlines() if line in ("begun", "done")]
+
+
+def name_of(pod: Any) -> str:
+    return str(pod["metadata"]["name"])
+
+
+def losses(folder: Path) -> dict[str, list[str]]:
+    return {file.name: whole_lines(file.read_text()) for file in folder.glob("losses.*")}

@@ -1,0 +1,1 @@
+"""Tests that need no root, server, compiler or torch. The folders mirror the source."""

@@ -1,0 +1,22 @@
+"""The generated reference pages are current and complete."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.cli.main import main
+from cw_snapshot.cli.manual.reference import pages
+from tests.release import RELEASES
+
+FOLDER = Path(__file__).parents[3] / "docs/reference"
+
+
+def test_the_pages_are_current() -> None:
+    stale = [name for name, text in pages(main).items() if (FOLDER / name).read_text() != text]
+    assert not stale, "run scripts/generate-reference"
+
+
+def test_every_released_error_code_is_listed() -> None:
+    page = (FOLDER / "errors.md").read_text()
+    released = {code for release in RELEASES for code in release.golden("errors")}
+    assert {code for code in released if f"\n| `{code}` | " not in page} == {"cw"}  # the base class

@@ -1,0 +1,103 @@
+"""`repo prune` tells what it does, and refuses what is not safe."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, node_manifests
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
+from cw_snapshot.storage.write.writer import TreeWriter
+from tests.support.cli.fixtures import Run
+from tests.support.storage.doubles import PieceSource, random_pages, store
+
+
+@pytest.fixture
+def newer(snapshot: str, repository: Path) -> Commit:
+    """A second snapshot of `llama`."""
+    opened = Repository.open(str(repository))
+    nodes = opened.read_commit(opened.find(snapshot)).nodes
+    return opened.commit(job="llama", incarnation=2, nodes=nodes)
+
+
+def test_rules(run: Run, snapshot: str, newer: Commit) -> None:
+    planned = run("repo", "prune", "--keep-last", "1", "--dry-run", "--json").json
+    assert planned["deleted"] == [f"llama/{snapshot}"]
+    assert len(run("list", "--json").json["snapshots"]) == 2
+    done = run("repo", "prune", "--keep-last", "1", "--job", "llama")
+    assert done.code == 0
+    assert f"llama/{snapshot}  deleted" in done.out
+    assert f"llama/{newer.snapshot}  kept: newest, last" in done.out
+    assert [s["snapshot"] for s in run("list", "--json").json["snapshots"]] == [newer.snapshot]
+
+
+def test_without_rules_no_snapshot_goes(run: Run, snapshot: str, newer: Commit) -> None:
+    assert run("repo", "prune", "--json").json["snapshots"] == []
+    assert len(run("list", "--json").json["snapshots"]) == 2
+
+
+def test_scheduled_prunes_take_turns(run: Run, snapshot: str) -> None:
+    assert [run("repo", "prune", "--scheduled", "--json").json["skipped"] for _ in range(2)] == [False, True]
+    assert "skipped" in run("repo", "prune", "--scheduled").out
+    assert not run("repo", "prune", "--json").json["skipped"]
+
+
+@pytest.mark.parametrize("words", [[], ["--max-unused", "10%"]])
+def test_located_packs_are_repacked_on_request(
+    run: Run, snapshot: str, repository: Path, words: list[str]
+) -> None:
+    opened = Repository.open(str(repository))
+    for pages in (1200, 600):
+        known = KnownChunks(opened, TreeHistory("half"), LocalBroker(ChunkIndex(())))
+        ref = store(opened, {"mem": [(0, random_pages(pages))]}, broker=known, memory=128 << 20, sizes=None)
+    opened.commit(job="half", incarnation=0, nodes=node_manifests(["n"], [ref], ()))
+    for path in repository.glob("packs/*/*"):
+        os.utime(path, (0, 0))
+    assert bool(run("repo", "prune", "--json", *words).json["copied_bytes"]) == bool(words)
+
+
+def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
+    run("rm", "best")
+    opened = Repository.open(str(repository))
+    with TreeWriter(opened, LocalBroker(opened.load_index()), threads=1, memory=128 << 20) as writer:
+        writer.add_stream("mem", PieceSource([(0, random_pages(8))]), lane="mem")
+        writer.finish({})
+    assert "32.0 KiB too new to delete" in run("repo", "prune").out
+    for _ in range(2):
+        assert run("repo", "prune", "--alone", "--grace", "0").code == 0
+    assert {path.name for path in repository.rglob("*") if path.is_file()} == {"config"}
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "said"),
+    [
+        (["--grace", "5m"], 2, "nobody else"),
+        (["--grace", "soon"], 2, "--free-after"),
+        (["--keep-within", "-1d"], 2, "--keep-within"),
+        (["--keep-within", "6m"], 2, "months or minutes"),
+        (["--keep-last", "-1"], 2, "--keep-last"),
+        (["--keep-last", "1", "--time-zone", "Mars/Base"], 2, "--time-zone"),
+        (["--max-unused", "110%"], 2, "--max-unused"),
+        (["--scheduled", "--keep-last", "1"], 2, "--scheduled"),
+        (["--job", "llama"], 2, "--keep"),
+        (["--keep-last", "1", "--job", "lama"], 6, "lama"),
+    ],
+)
+def test_refusals(run: Run, snapshot: str, words: list[str], code: int, said: str) -> None:
+    done = run("repo", "prune", *words)
+    assert done.code == code
+    assert said in done.err
+
+
+def test_damage(run: Run, snapshot: str, newer: Commit, repository: Path) -> None:
+    (path,) = (path for path in repository.rglob(f"*{newer.nodes[0].digest}") if path.is_file())
+    path.write_bytes(b"")
+    done = run("repo", "prune", "--keep-last", "1", "--json")
+    assert done.code == 7
+    assert newer.nodes[0].digest in done.json["evidence"][0]
+    assert len(run("list", "--json").json["snapshots"]) == 2

@@ -1,0 +1,143 @@
+"""Large streams are stored by real worker processes, and come back as they were."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
+from cw_snapshot.coordinator.dataplane.page_workers.process import (
+    PROCESS_BYTES,
+    PageWorker,
+    PageWorkerDiedError,
+    needs_worker,
+)
+from cw_snapshot.coordinator.dataplane.page_workers.store_task import StoreStatus, StoreTask
+from cw_snapshot.coordinator.node.phases import upload
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
+from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.stats import WriteStats
+from tests.support.coordinator.parallel_writer import GIB, MIB, store_files
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Repository:
+    return Repository.init(open_backend(tmp_path / "repository", create=True))
+
+
+@pytest.fixture
+def tasks(monkeypatch: pytest.MonkeyPatch) -> list[StoreTask]:
+    """Gets the task of each worker."""
+    seen, run = [], PageWorker.run
+    monkeypatch.setattr(
+        PageWorker, "run", lambda self, task, *rest: seen.append(task) or run(self, task, *rest)
+    )
+    return seen
+
+
+def writer_for(
+    repository: Repository, memory: int = GIB, progress=lambda _: None, **changes
+) -> ParallelWriter:
+    usual = {"repository": repository.backend.location, "threads": 4, "page_worker_size": MIB}
+    broker = LocalBroker(repository.load_index())
+    return ParallelWriter(repository, broker, Settings(**usual | changes), memory=memory, progress=progress)
+
+
+def test_workers_store_large_streams_and_common_chunks_once(repository, tmp_path, tasks) -> None:
+    common, counts = os.urandom(12 * MIB), []
+    files = {
+        "first": common + bytes(MIB) + os.urandom(MIB + 5),
+        "second": common + os.urandom(MIB),
+        "small": b"stays here",
+    }
+    writer = writer_for(repository, progress=counts.append)
+    ref = store_files(writer, tmp_path, files)
+    assert TreeReader(repository, ref).read_files(list(files)) == files
+    assert len(tasks) == 2 and (tasks[0].threads, tasks[0].uploads) == (2, 32)
+    stats = writer.stats
+    assert (stats.seen_bytes, stats.zero_bytes) == (27 * MIB + 8192, MIB) and stats.peer_bytes > 9 * MIB
+    assert counts[-1] == stats and counts == sorted(counts, key=lambda one: one.seen_bytes)
+    assert {pack.digest for pack in repository.read_index(ref.index)} == set(repository.list_packs())
+
+
+@pytest.mark.parametrize(("memory", "workers"), [(600 * MIB, 1), (8 * GIB, 8), (GIB, 3)])
+def test_all_processes_together_stay_within_the_memory(repository, tmp_path, memory, workers) -> None:
+    (tmp_path / "large").write_bytes(bytes(MIB))
+    source = FileBytes(tmp_path / "large")
+    with writer_for(repository, memory, threads=128) as writer:
+        writer.expect((str(rank), source) for rank in range(8))
+        for allowed in (memory, memory - 100 * MIB):
+            writer.resize(allowed)
+            for rank in range(workers):
+                share = writer._handle(str(rank), source, None, StoreStatus(WriteStats(), 0))
+                assert (share.memory + PROCESS_BYTES, share.workers) == (allowed // (workers + 1), workers)
+            assert writer.buffer_bytes <= allowed
+
+
+def test_a_workers_error_is_the_writers(repository, tmp_path) -> None:
+    writer = writer_for(repository)
+    writer._settings = Settings(repository=str(tmp_path / "unmounted"), threads=4, page_worker_size=MIB)
+    with pytest.raises(StoreError, match="unmounted"):
+        store_files(writer, tmp_path, {"large": os.urandom(2 * MIB)})
+
+
+def test_without_a_process_or_memory_for_it_the_stream_stays_here(
+    repository, tmp_path, tasks, monkeypatch
+) -> None:
+    def refuse(*_, **__):
+        raise BlockingIOError
+
+    files = {"large": os.urandom(2 * MIB)}
+    refs = [store_files(writer_for(repository, 400 * MIB), tmp_path, files)]
+    monkeypatch.setattr(subprocess, "Popen", refuse)
+    refs.append(store_files(writer_for(repository), tmp_path, files))
+    assert [TreeReader(repository, ref).read_files(["large"]) for ref in refs] == [files, files]
+    assert not tasks
+
+
+def test_small_jobs_and_small_machines_get_no_worker() -> None:
+    assert needs_worker(2 * GIB, Settings(threads=9))
+    assert not needs_worker(GIB, Settings(threads=128))
+    assert not needs_worker(80 * GIB, Settings(threads=8))
+    assert not needs_worker(80 * GIB, Settings(threads=128, page_worker_size=0))
+
+
+def test_a_large_machine_lends_a_take_only_what_it_can_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload, "default_memory", lambda: 500 * GIB)
+    assert upload.writer_memory(Settings()) == 8 * GIB
+    assert upload.writer_memory(Settings(uploads=512)) == 64 * GIB
+    assert upload.writer_memory(Settings(limit_memory=100 * GIB)) == 100 * GIB
+
+
+def test_a_take_reports_the_worker_that_died_and_not_one_that_was_stopped(
+    repository, tmp_path, monkeypatch
+) -> None:
+    run, first_runs = PageWorker.run, threading.Event()
+
+    def die_or_wait(worker: PageWorker, task, handle, check):
+        if worker._stream == "second":
+            assert first_runs.wait(60)
+            worker._process.kill()
+        else:
+            worker._process.send_signal(signal.SIGSTOP)
+            first_runs.set()
+        return run(worker, task, handle, check)
+
+    monkeypatch.setattr(PageWorker, "run", die_or_wait)
+    (tmp_path / "large").write_bytes(bytes(MIB))
+    streams = [TakeStream(name, FileBytes(tmp_path / "large"), name) for name in ("first", "second")]
+    node = SimpleNamespace(stopped=True, streams=lambda: streams, shadow_loss_cause=lambda _: None)
+    with pytest.raises(PageWorkerDiedError, match="second"):
+        upload.TreeUpload(node, writer_for(repository), threads=2, tree=0).finish()

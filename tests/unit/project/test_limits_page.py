@@ -1,0 +1,115 @@
+"""docs/reference/limits.md gives the values that the code has, under the names that errors use."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields
+from pathlib import Path
+
+from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
+from cw_snapshot.cli.base import user_limits
+from cw_snapshot.coordinator.config import input_files, strict_yaml
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
+from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.node.phases import upload
+from cw_snapshot.coordinator.node.quotas import calls, connections
+from cw_snapshot.coordinator.protocol import acceptor
+from cw_snapshot.coordinator.protocol.messages import probes
+from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
+from cw_snapshot.coordinator.records.jobs import local
+from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
+from cw_snapshot.coordinator.records.operations import expiry
+from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
+from cw_snapshot.coordinator.schedulers import host_lists
+from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.snapshot.files.container import changes_take
+from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
+from cw_snapshot.snapshot.files.take import closed_files, own_inputs
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
+from cw_snapshot.storage.maintenance.free_at_once import OTHER_MANIFEST_BYTES, OTHER_MANIFESTS
+
+PROJECT = Path(__file__).parents[3]
+UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+
+
+def in_c(file: str, name: str) -> int:
+    return int(re.findall(rf"{name}\s*=?\s*(\d+)", (PROJECT / file).read_text())[0])
+
+
+def test_the_page_has_the_values_of_the_code() -> None:
+    defaults = Settings()
+    files = [one for one in vars(input_files).values() if isinstance(one, input_files.InputFileKind)]
+    slots = [user_limits.limits(defaults).kinds[kind] for kind in ("waiting", "take")]
+    slots += [connections.OPENING, connections.QUEUED, service.LIMITS.kinds["begin"]]
+    wanted = {
+        **{f"size of {one.name}": [one.largest] for one in files},
+        **{one.name: [one.each, one.total] for one in slots},
+        service.CONTAINER.name: [service.CONTAINER.each],
+        "nesting": [input_files.MAX_DEPTH],
+        "values in a YAML file": [strict_yaml.MAX_VALUES],
+        "characters of a job id, snapshot name or label": [MAX_IDENTITY_LENGTH],
+        "hosts in a list": [host_lists.MAX_HOSTS],
+        "labels of a job": [local.MAX_LABELS],
+        "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
+        "groups of a job": [in_c("native/criu_cow/init/init_options.h", "MAX_GROUPS")],
+        "ranks that `run` starts on a node": [in_c("native/criu_cow/tools/ranks.c", "MAX_RANKS")],
+        "size of a snapshot's commit": [MAX_COMMIT_SIZE],
+        "size of a document in the cluster's store": [MAX_DOCUMENT_BYTES],
+        "containers of a job": [request._MAX_TREES],
+        "running jobs of a user on a node": [defaults.user_jobs],
+        "requests of a user in a minute": [defaults.user_requests],
+        "size of a user's request": [user_limits.LARGEST_REQUEST],
+        "size of cw-standby's request": [request.MAX_MESSAGE_BYTES],
+        "time for a request": [connections.REQUEST_SECONDS],
+        "time that a killed container waits for an agent": [
+            in_c("native/standby/standby.c", "RESTART_SECONDS")
+        ],
+        "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
+        "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
+        "operations of an owner on a node": [calls.EACH, calls.TOTAL],
+        "disk reserved for records": [RESERVE],
+        "ended jobs on the status page": [RECENT, 2 * RECENT],
+        "operation records": [defaults.keep_operations],
+        "jobs that keep their newest records": [expiry.MAX_JOBS],
+        "clients without a key on one port": [acceptor.MAX_CLIENTS],
+        "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
+        "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
+        "handshakes at the net plugin's port": [in_c("native/nccl_net/acceptor.cc", "kMaxHandshakes")],
+        "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
+        "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
+        "buffers of one take, with its [page workers](../internals/page-workers.md)": [
+            upload._USEFUL_MEMORY,
+            upload._MEMORY_PER_UPLOAD,
+        ],
+        "trees that share new data in a take": [GROUP_SIZE],
+        "small files that are published with weights": [
+            in_c("src/cw_snapshot/torch/_publisher.py", "MAX_FILES_SIZE") << 20
+        ],
+        "other entries' manifests beside which `keep_last` frees space at once": [
+            OTHER_MANIFESTS,
+            OTHER_MANIFEST_BYTES,
+        ],
+        "time of `network probe`": [network_probe_cmd._SHORTEST, network_probe_cmd._LONGEST],
+        "time that probes look back": [probes.HISTORY_SECONDS],
+        "routers on a traced route": [probes.MAX_HOPS],
+        "pause": [defaults.pause_limit.total_seconds()],
+        "large written files that are copied in the pause": [defaults.carry_size],
+        "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
+        "closed files in /dev/shm and `TMPDIR`": [closed_files._MOST_FILES, closed_files._MOST_BYTES],
+        "copies of libraries": [defaults.library_copies],
+        "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
+    }
+    rows = re.findall(
+        r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/reference/limits.md").read_text()
+    )
+    stated = {
+        name: [int(number.replace(",", "")) * UNITS[unit] for number, unit in found]
+        for name, value, _ in rows
+        if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMG]iB|)", value))
+    }
+    del stated["a take's other memory"]  # measured, not set in the code
+    del stated["former addresses in a job's record"]  # follows from the size of a document
+    assert stated == wanted
+    assert {setting for *_, setting in rows if setting} <= {one.name for one in fields(Settings)}
