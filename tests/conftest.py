@@ -24,6 +24,8 @@ from tests.support.engine import Engine, require_criu
 from tests.support.etcd import EmptyEtcd, running_etcd
 from tests.support.shared import shared
 
+pytest_plugins = ["tests.support.durations"]
+
 _CHOSEN = pytest.StashKey[Variant]()
 
 # Tests stay away from this machine's syslog and agent.

@@ -2,8 +2,11 @@
 # export only NCCL's tables. They stay loaded, because NCCL before 2.28 never says that it has finished.
 file(GLOB sources CONFIGURE_DEPENDS *.cc rdma/*.cc)
 add_library(nccl-net-cwsnap MODULE ${sources})
+# Compiled as one file. Apart, the standard library's templates make up most of the whole project's build time.
+set_target_properties(nccl-net-cwsnap PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
 # A separate library: NCCL would turn on a profiler that it finds in the net plugin without being asked.
 add_library(nccl-profiler-cwsnap MODULE profiler/profiler.cc profiler/timeline.cc control.cc loop.cc auth.cc)
+set_target_properties(nccl-profiler-cwsnap PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
 find_package(Threads REQUIRED)
 foreach(plugin nccl-net-cwsnap nccl-profiler-cwsnap)
   target_link_libraries(${plugin} PRIVATE Threads::Threads)

@@ -3,7 +3,8 @@
 The `ssl` module takes the GIL after each record of 16 KiB that it reads, 61,000 times for a gigabyte,
 and after each block that it writes. Here a loop in C calls the same OpenSSL functions on the same connection.
 Handshakes, certificates, timeouts and the errors of TLS stay with `ssl`. On a Python whose objects are laid
-out differently, all the work does.
+out differently, all the work does. So it does if CW_SNAPSHOT_PLAIN_TLS is set, since the loop needs a pointer
+from a private struct of CPython.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ class _SocketFields(ctypes.Structure):
 
 @cache
 def _libraries() -> tuple[ctypes.CDLL, ctypes.CDLL] | None:
-    """Load our loop, and the OpenSSL that `ssl` uses. Return None if either is out of reach."""
+    """Load our loop, and the OpenSSL that `ssl` uses. Return None if either is out of reach or unwanted."""
+    if os.environ.get("CW_SNAPSHOT_PLAIN_TLS"):
+        return None
     path = installed_native_folder() / "libcwstorage.so"
     try:
         ours, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)

@@ -59,7 +59,8 @@ def test_python_handles_single_records_only_where_it_must(
     for name in calls:
         monkeypatch.setattr(tls_socket.BulkTlsSocket, name, counted(name))
     if not native:
-        monkeypatch.setattr(tls_socket, "_libraries", lambda: None)
+        monkeypatch.setenv("CW_SNAPSHOT_PLAIN_TLS", "1")
+        monkeypatch.setattr(tls_socket, "_libraries", tls_socket._libraries.__wrapped__)  # without its cache
     store = open_s3(server.url)
     store.put("b", DATA)
     assert server.objects["x/b"] == DATA == bytes(store.get_range("b", 0, len(DATA)))
