@@ -12,14 +12,20 @@ namespace {
 constexpr int64_t kUsualDrain = 1000;
 
 Address parse_address(const std::string& text) {
-  sockaddr_in v4{};
-  sockaddr_in6 v6{};
-  v4.sin_family = AF_INET;
-  v6.sin6_family = AF_INET6;
-  if (inet_pton(AF_INET, text.c_str(), &v4.sin_addr) == 1)
-    return address_of(reinterpret_cast<sockaddr*>(&v4));
-  if (inet_pton(AF_INET6, text.c_str(), &v6.sin6_addr) == 1)
-    return address_of(reinterpret_cast<sockaddr*>(&v6));
+  // Room for either family, since the compiler can't always see which one `address_of` will read.
+  union {
+    sockaddr_in6 v6;
+    sockaddr_in v4;
+    sockaddr any;
+  } parsed{};
+  if (inet_pton(AF_INET, text.c_str(), &parsed.v4.sin_addr) == 1) {
+    parsed.v4.sin_family = AF_INET;
+    return address_of(&parsed.any);
+  }
+  if (inet_pton(AF_INET6, text.c_str(), &parsed.v6.sin6_addr) == 1) {
+    parsed.v6.sin6_family = AF_INET6;
+    return address_of(&parsed.any);
+  }
   throw std::runtime_error(text + " is no address");
 }
 
