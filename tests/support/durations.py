@@ -1,6 +1,6 @@
 """A pytest plugin for how long tests take: it stores that, and splits a run into parts by it.
 
-`scripts/test --store-durations` and `pytest --store-durations` rewrite the lines of the tests that they run.
+`PYTEST_ADDOPTS=--store-durations scripts/test` rewrites the lines of the tests that it runs.
 """
 
 from __future__ import annotations
