@@ -24,7 +24,7 @@ from tests.support.engine import Engine, require_criu
 from tests.support.etcd import EmptyEtcd, running_etcd
 from tests.support.shared import shared
 
-pytest_plugins = ["tests.support.durations"]
+pytest_plugins = ["tests.support.durations", "tests.support.slow_list"]
 
 _CHOSEN = pytest.StashKey[Variant]()
 
