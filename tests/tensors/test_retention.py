@@ -15,6 +15,7 @@ from cw_snapshot.storage.catalog import pins, trash
 from cw_snapshot.storage.catalog.bad_marks import mark_bad
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.errors import CommitDamagedError, PrunedMeanwhileError
+from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.commit import node_manifests
 from cw_snapshot.storage.maintenance import free_at_once
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
@@ -40,7 +41,8 @@ def content(seed):
 
 @pytest.fixture
 def repository(tmp_path):
-    return repository_in(tmp_path)
+    # With a few seeds a small chunk never changes. It keeps its old pack, which only a prune would rewrite.
+    return repository_in(tmp_path, chunker=ChunkerParams(seed=1))
 
 
 @pytest.fixture
