@@ -32,7 +32,7 @@ def test_only_kubernetes_or_the_operator_declares_a_host_dead(server: ApiServer,
         rival.replace(["own"], "own/2-2")
 
     def doubts(node: str = "own") -> dict[str, str]:
-        caller = SimpleNamespace(job="job", node=node, settings=settings)
+        caller = SimpleNamespace(job="job", node=node, settings=settings, request=SimpleNamespace(trees=1))
         try:
             peers.find_remote_standbys(caller, SilentNodes(0), PodHosts.read(settings, "job"))
         except PodNodeSilentError as error:
