@@ -10,13 +10,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.network import netns, socket_peers
-from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
+from cw_snapshot.snapshot.network.translation import (
+    old_addresses,
+    real_addresses,
+    reserved_ports,
+    route_records,
+    route_rules,
+)
 from cw_snapshot.snapshot.network.translation.remembered import (
     TreeAddresses,
     UnavailableError,
@@ -123,7 +128,8 @@ class TreeRoutes:
             direct = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
             _forget([*map(Flow._make, routes["own"]), *direct])
             targets = _targets(routes)
-            after = switched(before, routes | {"redirects": _redirects_of(targets)})
+            redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
+            after = switched(before, routes | {"redirects": redirects})
             _store(folder, after)
             # Until its translation was installed, only this entry kept a redirected connection's packets from
             # going to the address that was dialled.
@@ -179,11 +185,6 @@ def _targets(routes: RouteChanges) -> dict[str, str]:
     """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
     ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
     return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
-
-
-def _redirects_of(targets: Mapping[str, str]) -> list[list[Any]]:
-    ports = ((target.split(), to) for target, to in targets.items() if " " in target)
-    return [[kind, address, int(port), to] for (kind, address, port), to in ports]
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
@@ -323,6 +324,7 @@ def _maintain_here() -> None:
         except RoutesFailedError as error:
             if not isinstance(error.__cause__, BlockingIOError):
                 _log.warning("warning: %s: %s", folder, error.message)
+    reserved_ports.release_unused()
 
 
 def _maintain_one(folder: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -118,6 +119,55 @@ def test_translation_survives_a_flush_and_its_holder_and_ends_with_the_job(clust
     mesh.signal_agents(signal.SIGKILL)
     cluster.kill()
     eventually("nothing is left", lambda: not mesh.tables() and not mesh.holders(), 30)
+
+
+# Rank 0 listens on ports of the kernel's choice. On request, rank 1 takes all ports that the kernel offers.
+LISTENERS = """
+import contextlib, json, os, socket, time
+def listen(count):
+    servers = []
+    with contextlib.suppress(OSError):
+        while len(servers) < count: servers.append(socket.create_server(("", 0)))
+    with open("draft", "w") as file: json.dump([s.getsockname()[1] for s in servers], file)
+    os.rename("draft", "ports" + os.environ["NODE_RANK"])
+    time.sleep(600)
+if os.environ["NODE_RANK"] == "0": listen(5)
+while not os.path.exists("listen"): time.sleep(0.05)
+listen(500)
+"""
+
+
+@pytest.mark.parametrize("how", ["migrate", "restore"])
+def test_a_new_listener_never_gets_a_port_that_leads_to_another_tree(cluster: Cluster, how: str) -> None:
+    engine = cluster.engine
+    folder = engine.folder
+    namespace = next(node.namespace for node in cluster.lab.plan.members if node.name == "n1")
+
+    def sysctl(setting: str) -> str:
+        return namespaces.ip("netns", "exec", namespace, "sysctl", "-n", f"net.ipv4.{setting}").strip()
+
+    def ports_of(rank: int) -> set[int]:
+        eventually("it listens", (folder / f"ports{rank}").exists)
+        return set(json.loads((folder / f"ports{rank}").read_text()))
+
+    sysctl("ip_local_port_range=40000 40199")
+    sysctl("ip_local_reserved_ports=40000-40009,50000")
+    engine.ok(
+        "run", "--job-id", "train", "--nodes", "n1,n2", "--", sys.executable, "-c", LISTENERS, cwd=folder
+    )
+    redirected = ports_of(0)
+    if how == "migrate":
+        cluster.migrate("n1", "n3")
+        cluster.migrate("n2", "n1")
+    else:
+        cluster.take("--stop", "--max-pause", "60s")
+        cluster.restore("latest:train", "n3,n1")
+    (folder / "listen").touch()
+    given = ports_of(1)
+    assert len(given) > 150
+    assert not given & redirected
+    cluster.kill()
+    eventually("only ours are released", lambda: sysctl("ip_local_reserved_ports") == "40000-40009,50000", 60)
 
 
 # Rank 1 dials when it is told to. Keepalives make both kernels send each second, also in the pause.

@@ -56,7 +56,7 @@ from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.tcp import resets
-from cw_snapshot.snapshot.network.translation import old_addresses, remembered
+from cw_snapshot.snapshot.network.translation import old_addresses, remembered, reserved_ports
 from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
@@ -316,6 +316,7 @@ class RestoreParticipant(Participant):
             except remembered.UnavailableError as error:
                 node.notes.append(remembered.limits_note(error))
         old_addresses.reset(self._table, targets, all_tcp=all_tcp)
+        reserved_ports.reserve(self._table, old_addresses.single_ports(targets), here)
 
     def _network(self) -> AbstractContextManager[None]:
         return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()

@@ -21,6 +21,7 @@ from typing import Literal
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.network.translation import reserved_ports
 from cw_snapshot.snapshot.network.translation.route_records import Redirect
 
 EXEMPT = 0x1E
@@ -76,6 +77,12 @@ def port_rule(ip: str, port: Redirect) -> str:
     return f"{ip} daddr {old} {match} dport {port.port:d} dnat {ip} to {new}"
 
 
+def single_ports(targets: Mapping[str, str]) -> list[Redirect]:
+    """Return those of the `targets` of :func:`rules` that are for one port."""
+    ports = ((target.split(), new) for target, new in targets.items() if " " in target)
+    return [Redirect(kind, address, int(port), new) for (kind, address, port), new in ports]
+
+
 def rules(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> str:
     """Return the nft commands that recreate the table that redirects a restored job's old addresses to its
     new ones. With nothing to translate, they delete it.
@@ -90,9 +97,7 @@ def rules(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> str
         for old, new in targets.items()
         if " " not in old
     ]
-    ports = [
-        Redirect(w[0], w[1], int(w[2]), new) for old, new in targets.items() if len(w := old.split()) == 3
-    ]
+    ports = single_ports(targets)
     for ip, version in (("ip", 4), ("ip6", 6)):
         table = f"{ip} {name}"
         lines += [f"add table {table}", f"delete table {table}"]
@@ -177,6 +182,7 @@ def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> Non
 def remove(name: str) -> None:
     """Delete the nftables table that redirects a job's old addresses, if there is one."""
     reset(name, {})
+    reserved_ports.release_unused()
 
 
 def exempt_port(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:

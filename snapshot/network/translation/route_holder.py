@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.native import program, with_library
-from cw_snapshot.snapshot.network.translation import route_records, route_rules
+from cw_snapshot.snapshot.network.translation import reserved_ports, route_records, route_rules
 from cw_snapshot.snapshot.network.translation.route_records import RouteRecord
 
 _ANSWER_SECONDS = 15
@@ -87,6 +87,7 @@ class RouteHolder:
             self._send(f"delete table inet {self._owned}\n")
         if not self._send(plain := route_rules.rules(self.table, record)):
             nft.apply(plain)
+        reserved_ports.reserve(self.table, (*record.redirects, *record.aliases), record.here)
 
     def repair(self, record: RouteRecord) -> None:
         """Restart cw-routes, the process that owns one of the tree's two equal nftables tables, if it was

@@ -1,0 +1,112 @@
+"""Keeps the kernel from giving a redirected port of this node to a new socket (docs/internals/routes.md).
+
+When a tree gets a node that another tree has left, some ports of that node's address still lead to the tree
+that has left. A listener that the kernel happened to give such a port would never be reached, and NCCL opens
+many after each take. So those ports are listed in `net.ipv4.ip_local_reserved_ports`, which covers TCP and
+UDP over both versions of IP.
+
+Invariant: a port that somebody else had reserved before us stays reserved.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.network.translation.route_records import RECORDS_FOLDER, Redirect
+
+_log = logging.getLogger(__name__)
+
+_SETTING = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
+"""It belongs to the network namespace of the thread that opens it."""
+
+
+def reserve(table: str, redirects: Iterable[Redirect], here: Collection[str]) -> None:
+    """Reserve the ports of this node that an nftables table redirects, instead of those that were reserved
+    for that table before. Call it once the table is installed. Logs a failure.
+
+    :param here: this node's addresses.
+    """
+    ports = {redirect.port for redirect in redirects if redirect.port and redirect.address in here}
+    _update({table: sorted(ports)})
+
+
+def release_unused() -> None:
+    """Release the ports of tables that are gone. Logs a failure."""
+    _update({})
+
+
+def _update(changes: dict[str, list[int]]) -> None:
+    path = RECORDS_FOLDER / f"ports.{nft.network_namespace()}"
+    # Most jobs never return to a node, and this runs in a migration's pause.
+    if not any(changes.values()) and not path.exists():
+        return
+    try:
+        with _locked():
+            _apply(path, changes)
+    except OSError as error:
+        _log.warning("warning: a new listener may get a redirected port, and not be reached: %s", error)
+
+
+def _apply(path: Path, changes: dict[str, list[int]]) -> None:
+    stored = json.loads(path.read_text()) if path.exists() else {"tables": {}, "added": []}
+    # A tree's owned table has this suffix, and outlives the plain one in a flush.
+    installed = {name.removesuffix("-held") for _, name in nft.tables()}
+    by_table = stored["tables"] | changes
+    needed = {table: ports for table, ports in by_table.items() if ports and table in installed}
+    wanted = {port for ports in needed.values() for port in ports}
+
+    reserved = _parse(_SETTING.read_text())
+    of_others = reserved - set(stored["added"])
+    if needed and needed == stored["tables"] and wanted | of_others == reserved:
+        return
+    # If we are killed between two writes, the file must name every port that we may have added.
+    _store(path, needed, (reserved | wanted) - of_others)
+    _SETTING.write_text(_format(wanted | of_others))
+    if needed:
+        _store(path, needed, wanted - of_others)
+    else:
+        path.unlink()
+
+
+def _store(path: Path, tables: dict[str, list[int]], added: Iterable[int]) -> None:
+    draft = path.with_name(f"{path.name}.new")
+    draft.write_text(json.dumps({"tables": tables, "added": sorted(added)}))
+    draft.replace(path)
+
+
+def _parse(listed: str) -> set[int]:
+    """Return the ports of a list such as `8080,9100-9102`."""
+    ports: set[int] = set()
+    for part in listed.replace(",", " ").split():
+        first, _, last = part.partition("-")
+        ports.update(range(int(first), int(last or first) + 1))
+    return ports
+
+
+def _format(ports: Iterable[int]) -> str:
+    """Return the list that :func:`_parse` reads. It has ranges, since the kernel reads a page at a time."""
+    ranges: list[list[int]] = []
+    for port in sorted(ports):
+        if ranges and ranges[-1][1] == port - 1:
+            ranges[-1][1] = port
+        else:
+            ranges.append([port, port])
+    return ",".join(f"{first}-{last}" for first, last in ranges) + "\n"
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
+    RECORDS_FOLDER.mkdir(mode=0o700, exist_ok=True)
+    folder = os.open(RECORDS_FOLDER, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(folder)
