@@ -18,6 +18,7 @@ import grpc
 
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
+from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -260,15 +261,19 @@ class AgentClient:
         those in coordinator/protocol/messages/topics.py.
         """
         reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
-        answer: AnswerT = json.loads(reply.json)
-        return answer
+        return self._answer_in(reply, topic)
 
     async def ask_async(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta
     ) -> AnswerT:
         """As :meth:`ask`, for :func:`ask_at_once`."""
         reply = await self.call_async("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
+        return self._answer_in(reply, topic)
+
+    def _answer_in(self, reply: wire.Reply, topic: Topic[QuestionT, AnswerT]) -> AnswerT:
         answer: AnswerT = json.loads(reply.json)
+        _, answer_type = type_arguments(topic)
+        check(answer, answer_type, f"The answer of {self.node} about {str(topic)!r}")
         return answer
 
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:

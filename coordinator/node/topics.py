@@ -8,6 +8,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.errors import CwError, ExitCode
@@ -92,6 +93,7 @@ ROUTES: dict[str, TopicRoute] = {
     same_step.OUTCOME: TopicRoute("node.same_step.answers:outcome"),
     same_step.DROP: TopicRoute("node.same_step.answers:drop"),
 }
+_DECLARED_TYPES = {topic: type_arguments(topic) for topic in ROUTES}
 
 
 def is_for_users(topic: str) -> bool:
@@ -103,10 +105,13 @@ def answer(topic: str, node: str, settings: Settings, question: JsonObject, call
     """Answer a coordinator's question to this agent, with the handler of its topic.
 
     :param caller: for whom the coordinator acts, as the agent has verified it.
+    :raises BadMessageError: the question has not the topic's declared type.
     """
     if topic not in ROUTES:
         raise UnknownTopicError(topic=topic)
     route = ROUTES[topic]
+    question_type, _ = _DECLARED_TYPES[topic]
+    check(question, question_type, f"The question about {topic!r}")
     if route.needs_caller:
         question = {**question, "who": caller}  # last, so that no question can name another caller
     handler = route.load()

@@ -47,11 +47,12 @@ from cw_snapshot.coordinator.protocol.barrier import (
     Reaction,
     Vote,
 )
+from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeTakeRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.protocol.wire import phase_types, remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
@@ -102,6 +103,8 @@ class OperationWorker:
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
         Once it is set, a running phase fails at its next progress report.
         """
+        self._inputs: dict[Phase, str] = {}
+        """The JSON that came with the command for a phase, until that phase runs."""
         self._progress_due = 0.0
         self._others_advanced = 0.0
         """When the coordinator last said that other trees make progress."""
@@ -154,6 +157,7 @@ class OperationWorker:
         if not (text := self._replies.get()):
             raise NodeGaveUpError(why=self._no_more)
         reply: QuiesceReply = json.loads(text)
+        check(reply, QuiesceReply, "The coordinator's reply in the search for a quiesce point")
         return reply
 
     def listen(self, participant: Participant) -> None:
@@ -178,7 +182,7 @@ class OperationWorker:
                     if phase in ENDINGS:
                         self._abandon(participant, "the coordinator gave up")
                     elif message.command.json:
-                        participant.receive_input(json.loads(message.command.json))
+                        self._inputs[phase] = message.command.json
                 self._inbox.put(PhaseCommand(message.command.epoch, phase))
             elif kind == "reply":
                 self._replies.put(message.reply)
@@ -255,13 +259,20 @@ class OperationWorker:
             elif reaction is not None:
                 why_not, self._progress_due = "", 0.0
                 try:
-                    result = participant.run_phase(reaction.phase)
+                    result = self._run_phase(participant, reaction.phase)
                 except Exception as error:
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
                 pending = [*self._barrier.done(reaction.phase, why_not), *pending]
         if undone:
             self._rejoin(participant)
+
+    def _run_phase(self, participant: Participant, phase: Phase) -> JsonObject:
+        if text := self._inputs.pop(phase, ""):
+            received = json.loads(text)
+            phase_types.check_input(phase, received)
+            participant.receive_input(received)
+        return participant.run_phase(phase)
 
     def _rejoin(self, participant: Participant) -> None:
         try:

@@ -15,13 +15,14 @@ import grpc
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check
 from cw_snapshot.coordinator.protocol.messages.migration import (
     ContainerInput,
     CutInput,
     PreCopyInput,
     RebuildInput,
 )
-from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.transport import (
@@ -36,6 +37,7 @@ from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.broker import answer_claim
 from cw_snapshot.coordinator.protocol.wire.event_loop import event_loop, wait_for
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
+from cw_snapshot.coordinator.protocol.wire.phase_types import check_result
 from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.storage.interfaces import ChunkBroker
 
@@ -54,6 +56,7 @@ class AgentTransport(Transport):
         self.inbox: queue.Queue[InboxMessage] = queue.Queue()
         self.epoch = next(iter(begins.values())).epoch
         self._broker = broker
+        self._begins = begins
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, PhaseInput] = {}
@@ -120,12 +123,17 @@ class AgentTransport(Transport):
             async for message in call:
                 kind = message.WhichOneof("body")
                 if kind == "vote":
-                    self.inbox.put(InboxMessage(participant, answer_of(message.vote, participant)))
+                    answer = answer_of(message.vote, participant)
+                    if answer.vote.yes:
+                        check_result(self._begins[participant], answer.vote.phase, answer.result, participant)
+                    self.inbox.put(InboxMessage(participant, answer))
                 elif kind == "progress":
                     done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
                     self.inbox.put(InboxMessage(participant, done))
                 elif kind == "question":
-                    self.inbox.put(InboxMessage(participant, RoundReport(json.loads(message.question))))
+                    report = json.loads(message.question)
+                    check(report, QuiesceReport, f"The report on the ranks of {participant}")
+                    self.inbox.put(InboxMessage(participant, RoundReport(report)))
                 elif kind == "claims_port":
                     for other in self._rest_of_group[participant]:
                         self._outboxes[other].put_nowait(wire.ToNode(claims_port=message.claims_port))
@@ -134,6 +142,8 @@ class AgentTransport(Transport):
                     self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
         except grpc.RpcError as failure:
             error = client.error_of(failure)
+        except BadMessageError as refused:
+            error = refused
         except ValueError as unreadable:
             error = InternalError(what=f"{participant} sent a vote that can't be read: {unreadable}")
         self.inbox.put(InboxMessage(participant, StreamEnded(error)))

@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     ProbeTargets,
     QuiesceReply,
     QuiesceReport,
-    QuiesceStep,
     RankGroupJson,
     RankReply,
 )
@@ -159,9 +158,7 @@ class QuiesceRounds:
                 group.reached = reached
         if failed := [ring for ring in self._rings if not ring.evaluate()]:
             why = [fault for ring in failed for fault in ring.faults][:_MAX_REASONS]
-            return self._replies(
-                reports, {m: FailureReply(step=QuiesceStep.REFUSE, why=why) for m in self._groups}
-            )
+            return self._replies(reports, {m: FailureReply(step="refuse", why=why) for m in self._groups})
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
         return self._replies(reports, self._bindings())
@@ -169,7 +166,7 @@ class QuiesceRounds:
     def _bindings(self) -> dict[str, BindReply]:
         """Return the NIC that each participant's groups have found to work."""
         replies: dict[str, BindReply] = {
-            participant: {"step": QuiesceStep.BIND, "values": [group.nic for group in groups]}
+            participant: {"step": "bind", "values": [group.nic for group in groups]}
             for participant, groups in self._groups.items()
         }
         # One node notes it for all.
@@ -192,7 +189,7 @@ class QuiesceRounds:
         for ring in self._rings:
             ring.assign_probes()
         replies: dict[str, ProbeReply] = {
-            name: {"step": QuiesceStep.PROBE, "values": [group.targets for group in groups]}
+            name: {"step": "probe", "values": [group.targets for group in groups]}
             for name, groups in self._groups.items()
         }
         return self._replies(reports, replies)
@@ -203,6 +200,6 @@ class QuiesceRounds:
     ) -> dict[str, QuiesceReply]:
         return {
             participant: replies.get(participant)
-            or RankReply(step=QuiesceStep.TARGET, values=[{} for _ in report["statuses"]])
+            or RankReply(step="target", values=[{} for _ in report["statuses"]])
             for participant, report in reports.items()
         }

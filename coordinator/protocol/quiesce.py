@@ -22,7 +22,6 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     FailureReply,
     QuiesceReply,
     QuiesceReport,
-    QuiesceStep,
     RankReply,
     RankStatus,
     RankStep,
@@ -105,7 +104,7 @@ class QuiesceSearch:
         names = [name for name in sorted(reports) for _ in reports[name]["statuses"]]
         statuses = [status for name in sorted(reports) for status in reports[name]["statuses"]]
         step, values = self._decide(statuses, now)
-        if step is QuiesceStep.FAIL:
+        if step == "fail":
             failure: FailureReply = {"step": step, "why": self._failure_reasons(names, statuses)}
             return dict.fromkeys(sorted(reports), failure)
         each = iter(values or [{}] * len(statuses))
@@ -116,7 +115,7 @@ class QuiesceSearch:
 
     def _decide(
         self, statuses: list[RankStatus], now: float
-    ) -> tuple[RankStep | Literal[QuiesceStep.FAIL], Sequence[Mapping[str, int | str]]]:
+    ) -> tuple[RankStep | Literal["fail"], Sequence[Mapping[str, int | str]]]:
         if self._last is None:
             self._begun = self._nudged = now
         partial = incomplete_communicators(statuses)
@@ -132,16 +131,16 @@ class QuiesceSearch:
             self._nudged = now
         lagging = unreached_targets(self._targets, statuses)
         if partial or any(lagging) or any(status["busy"] for status in statuses):
-            return QuiesceStep.TARGET, lagging
+            return "target", lagging
         return _prepare_or_arm(statuses)
 
-    def _try_again(self) -> Literal[QuiesceStep.RETRY, QuiesceStep.FAIL]:
+    def _try_again(self) -> Literal["retry", "fail"]:
         if self._tries == _TRIES:
-            return QuiesceStep.FAIL
+            return "fail"
         self._tries += 1
         self._patience *= 2
         self._targets, self._last = {}, None
-        return QuiesceStep.RETRY
+        return "retry"
 
     def _failure_reasons(self, participants: Sequence[str], statuses: Sequence[RankStatus]) -> list[str]:
         found = list(incomplete_communicators(statuses).values())
@@ -159,10 +158,10 @@ def _prepare_or_arm(statuses: Sequence[RankStatus]) -> tuple[RankStep, Sequence[
     """Return the next step for ranks that all stand at the quiesce point."""
     ids = {c["id"]: c.get("fresh", "") for status in statuses for c in status["comms"] if c["rank"] == 0}
     if not all(ids.values()):
-        return QuiesceStep.PREPARE, []
+        return "prepare", []
     # A rank that connects its peers in UP would wait in vain for one with an older library.
     connects: list[bool] = [status.get("connects", False) for status in statuses]
     how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
     # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
     orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
-    return QuiesceStep.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]
+    return "arm", [how | {comm: ids[comm] for comm in order} for order in orders]

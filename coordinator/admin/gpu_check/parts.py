@@ -13,7 +13,7 @@ from typing import Any, cast
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep, RankStatus
+from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.snapshot.gpu import arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -63,10 +63,10 @@ def _cut(ranks: NcclRanks) -> None:
     while True:
         statuses = cast(list[RankStatus], ranks.send("status"))
         told = cut({"": {"statuses": statuses}}, time.monotonic())[""]
-        if told["step"] == QuiesceStep.ARM:
+        if told["step"] == "arm":
             ranks.send(f"arm {_UP.seconds * 1000}", told["values"])
             return
-        if told["step"] == QuiesceStep.TARGET or told["step"] == QuiesceStep.PREPARE:
+        if told["step"] == "target" or told["step"] == "prepare":
             ranks.send(told["step"], told["values"])
         else:
             raise StepFailedError("the ranks reached no cut")

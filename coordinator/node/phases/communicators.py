@@ -15,7 +15,6 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
-    QuiesceStep,
     RankGroupJson,
     RankStatus,
 )
@@ -136,15 +135,15 @@ class TreeCommunicators:
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
             described = [cast(RankGroupJson, group.to_json()) for group in groups]
             reply = self._confer({**BUSY_REPORT, "sites": described})
-            while reply["step"] == QuiesceStep.PROBE:
+            while reply["step"] == "probe":
                 patience = deadlines.nccl_probe(self._limit)
                 asked = zip(groups, reply["values"], strict=True)
                 reply = self._confer(
                     {"reached": [group.reachable_nics(targets, patience) for group, targets in asked]}
                 )
-        if reply["step"] == QuiesceStep.REFUSE and not force:
+        if reply["step"] == "refuse" and not force:
             raise NcclUnreachableError(evidence=reply["why"])
-        if reply["step"] != QuiesceStep.BIND:
+        if reply["step"] != "bind":
             return []
         for group, nic in zip(groups, reply["values"], strict=True):
             group.bind(nic)
@@ -171,15 +170,15 @@ class TreeCommunicators:
             reply = self._confer(
                 {"statuses": [cast(RankStatus, {**one, "settings": {}}) for one in statuses]}
             )
-            if reply["step"] == QuiesceStep.FAIL:
+            if reply["step"] == "fail":
                 raise NoQuiescePointError(evidence=reply["why"])
-            if reply["step"] == QuiesceStep.ARM:
+            if reply["step"] == "arm":
                 break
-            if reply["step"] == QuiesceStep.RETRY:
+            if reply["step"] == "retry":
                 self.ranks.send("thaw")
                 time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
                 statuses = self._freeze()
-            elif reply["step"] == QuiesceStep.TARGET or reply["step"] == QuiesceStep.PREPARE:
+            elif reply["step"] == "target" or reply["step"] == "prepare":
                 self.ranks.send(reply["step"], reply["values"])
                 time.sleep(POLL_SECONDS)
                 statuses = self.ranks.send("status")

@@ -69,7 +69,7 @@ class MachineChecksAnswer(TypedDict):
     """Of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
 
 
-CHECKUP: Topic[CheckupQuestion, CheckupAnswer] = Topic("checkup")
-MACHINE: Topic[MachineChecksQuestion, MachineChecksAnswer] = Topic("machine")
-PORTS: Topic[PortsQuestion, PortsAnswer] = Topic("ports")
-REPOSITORY: Topic[RepositoryQuestion, RepositoryAnswer] = Topic("repository")
+CHECKUP = Topic[CheckupQuestion, CheckupAnswer]("checkup")
+MACHINE = Topic[MachineChecksQuestion, MachineChecksAnswer]("machine")
+PORTS = Topic[PortsQuestion, PortsAnswer]("ports")
+REPOSITORY = Topic[RepositoryQuestion, RepositoryAnswer]("repository")

@@ -22,7 +22,7 @@ class ContainerAnswer(TypedDict):
     """For tree 0, the job's `ClusterJob` in the node's state directory, if there is one."""
 
 
-CONTAINER: Topic[ContainerQuestion, ContainerAnswer] = Topic("container")
+CONTAINER = Topic[ContainerQuestion, ContainerAnswer]("container")
 
 
 class ContainerFlowQuestion(TreeQuestion):
@@ -44,7 +44,7 @@ class ContainerFlowAnswer(TypedDict):
     """Why the byte counts as stopped by the network; empty if it was acknowledged, or none was sent."""
 
 
-CONTAINER_FLOW: Topic[ContainerFlowQuestion, ContainerFlowAnswer] = Topic("container-flow")
+CONTAINER_FLOW = Topic[ContainerFlowQuestion, ContainerFlowAnswer]("container-flow")
 
 
 class ContainerMigrationInfo(TypedDict, total=False):

@@ -147,14 +147,17 @@ class RebuildInput(TypedDict):
     """
 
 
-# The first three are the results of sources only.
-PLAN: PhaseKey[SourcePlanResult] = PhaseKey(Phase.PLAN)
-PRE_COPY: PhaseKey[TreeFigures] = PhaseKey(Phase.AHEAD)
-SKELETON: PhaseKey[SourceDumpResult] = PhaseKey(Phase.SKELETON)
-CUT: PhaseKey[CutResult] = PhaseKey(Phase.CUT)
-GO: PhaseKey[PauseResult] = PhaseKey(Phase.GO)
-UP: PhaseKey[PauseResult] = PhaseKey(Phase.UP)
-COMPLETE: PhaseKey[MigrationCompleteResult] = PhaseKey(Phase.COMPLETE)
+PLAN = PhaseKey[SourcePlanResult](Phase.PLAN)
+PRE_COPY = PhaseKey[TreeFigures](Phase.AHEAD)
+SKELETON = PhaseKey[SourceDumpResult](Phase.SKELETON)
+SOURCE_RESULTS = (PLAN, PRE_COPY, SKELETON)
+"""Only a source returns these."""
+
+CUT = PhaseKey[CutResult](Phase.CUT)
+GO = PhaseKey[PauseResult](Phase.GO)
+UP = PhaseKey[PauseResult](Phase.UP)
+COMPLETE = PhaseKey[MigrationCompleteResult](Phase.COMPLETE)
+RESULTS = (CUT, GO, UP, COMPLETE)
 
 
 def findings_of(phase: Phase) -> PhaseKey[PhaseFindings]:

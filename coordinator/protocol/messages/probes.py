@@ -129,8 +129,8 @@ HISTORY_SECONDS = 300
 MAX_HOPS = 8
 LATE_NANOSECONDS = 200_000
 
-NIC_FACTS: Topic[NoAnswer, NicFactsAnswer] = Topic("probe-nics")
-PROBE_OPEN: Topic[ProbeOpenQuestion, ProbeOpenAnswer] = Topic("probe-open")
-PROBE_START: Topic[ProbeStartQuestion, NoAnswer] = Topic("probe-start")
-PROBE_READ: Topic[ProbeReadQuestion, ProbeReadAnswer] = Topic("probe-read")
-PROBE_STOP: Topic[ProbeRunQuestion, NoAnswer] = Topic("probe-stop")
+NIC_FACTS = Topic[NoAnswer, NicFactsAnswer]("probe-nics")
+PROBE_OPEN = Topic[ProbeOpenQuestion, ProbeOpenAnswer]("probe-open")
+PROBE_START = Topic[ProbeStartQuestion, NoAnswer]("probe-start")
+PROBE_READ = Topic[ProbeReadQuestion, ProbeReadAnswer]("probe-read")
+PROBE_STOP = Topic[ProbeRunQuestion, NoAnswer]("probe-stop")

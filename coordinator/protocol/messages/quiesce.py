@@ -5,30 +5,7 @@ quiesce point (the take's phase CUT).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from enum import StrEnum
 from typing import Literal, NotRequired, TypedDict
-
-
-class QuiesceStep(StrEnum):
-    """What all nodes do next on the way to a quiesce point. PROBE, BIND and REFUSE belong to choosing the
-    NICs for NCCL's new communicators; the others to the search for the point.
-    """
-
-    PROBE = "probe"
-    BIND = "bind"
-    REFUSE = "refuse"
-
-    TARGET = "target"
-    """Let each rank run until it has made as many NCCL calls as the rank that is furthest ahead."""
-    RETRY = "retry"
-    """Let the ranks make NCCL calls freely for a moment, then hold the calls back again for a new try."""
-    PREPARE = "prepare"
-    """Have rank 0 of each NCCL communicator make the ncclUniqueId with which it will be recreated."""
-    ARM = "arm"
-    """The quiesce point is reached: give all ranks the ncclUniqueIds with which they can recreate their
-    communicators.
-    """
-    FAIL = "fail"
 
 
 class CommunicatorStatus(TypedDict):
@@ -37,7 +14,7 @@ class CommunicatorStatus(TypedDict):
     size: int
     fresh: NotRequired[str]
     """The ncclUniqueId with which the communicator will be recreated. Only its rank 0 reports one, after the
-    step PREPARE.
+    step `prepare`.
     """
 
 
@@ -85,8 +62,8 @@ class QuiesceReport(TypedDict, total=False):
     their NICs. Only in the first report, and not from an agent that is too old for that test.
     """
     reached: list[list[str]]
-    """The result of the NIC test (step PROBE): for each of the node's groups of ranks, the NICs over which it
-    has reached the group that it was told to connect to.
+    """The result of the NIC test (step `probe`): for each of the node's groups of ranks, the NICs over which
+    it has reached the group that it was told to connect to.
     """
 
 
@@ -97,13 +74,13 @@ identify itself.
 
 
 class ProbeReply(TypedDict):
-    step: Literal[QuiesceStep.PROBE]
+    step: Literal["probe"]
     values: list[ProbeTargets]
     """For each of the node's groups of ranks, the listeners to connect to in order to test its NICs."""
 
 
 class BindReply(TypedDict):
-    step: Literal[QuiesceStep.BIND]
+    step: Literal["bind"]
     values: list[str]
     """For each of the node's groups of ranks, the NIC over which it is to recreate its NCCL communicators."""
     avoided: NotRequired[list[str]]
@@ -116,7 +93,15 @@ class BindReply(TypedDict):
     """
 
 
-RankStep = Literal[QuiesceStep.TARGET, QuiesceStep.RETRY, QuiesceStep.PREPARE, QuiesceStep.ARM]
+RankStep = Literal["target", "retry", "prepare", "arm"]
+"""What all nodes do next in the search for a quiesce point.
+
+- `target`: let each rank run until it has made as many NCCL calls as the rank that is furthest ahead.
+- `retry`: let the ranks make NCCL calls freely for a moment, then hold the calls back again for a new try.
+- `prepare`: have rank 0 of each NCCL communicator make the ncclUniqueId with which it will be recreated.
+- `arm`: the point is reached. Give all ranks the ncclUniqueIds with which they can recreate their
+  communicators.
+"""
 
 
 class RankReply(TypedDict):
@@ -128,7 +113,8 @@ class RankReply(TypedDict):
 
 
 class FailureReply(TypedDict):
-    step: Literal[QuiesceStep.REFUSE, QuiesceStep.FAIL]
+    step: Literal["refuse", "fail"]
+    """`refuse` ends the choice of NICs, and `fail` the search for the point."""
     why: list[str]
 
 

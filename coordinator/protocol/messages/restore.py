@@ -99,7 +99,8 @@ class RestoredTree(TypedDict, total=False):
     init: int
 
 
-PLAN: PhaseKey[RestorePlanResult] = PhaseKey(Phase.PLAN)
-PAGES: PhaseKey[RestorePagesResult] = PhaseKey(Phase.PAGES)
-GO: PhaseKey[RestoreGoResult] = PhaseKey(Phase.GO)
-COMPLETE: PhaseKey[RestoreCompleteResult] = PhaseKey(Phase.COMPLETE)
+PLAN = PhaseKey[RestorePlanResult](Phase.PLAN)
+PAGES = PhaseKey[RestorePagesResult](Phase.PAGES)
+GO = PhaseKey[RestoreGoResult](Phase.GO)
+COMPLETE = PhaseKey[RestoreCompleteResult](Phase.COMPLETE)
+RESULTS = (PLAN, PAGES, GO, COMPLETE)

@@ -4,7 +4,7 @@ a take.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
@@ -15,9 +15,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     ProcessIdentity,
     WriteStatsJson,
 )
-
-if TYPE_CHECKING:  # reports import this module, and should not load criu's images
-    from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
+from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 
 
 class PredictionJson(TypedDict):
@@ -163,16 +161,18 @@ class TakenTree(PreflightResult, StoredPages):
     """
 
 
-PLAN: PhaseKey[TreeReportJson] = PhaseKey(Phase.PLAN)
+PLAN = PhaseKey[TreeReportJson](Phase.PLAN)
 """The key under which each participant's report of `take --plan` is returned and read, with that report's
 type. A real take with GPUs also has a phase PLAN, whose key is `PREPARED`.
 """
-PREPARED: PhaseKey[PreparedResult] = PhaseKey(Phase.PLAN)
-OPEN: PhaseKey[PreflightResult] = PhaseKey(Phase.OPEN)
-SKELETON: PhaseKey[DumpedConnections] = PhaseKey(Phase.SKELETON)
-SHADOW: PhaseKey[ShadowResult] = PhaseKey(Phase.SHADOW)
-GO: PhaseKey[PauseEndResult] = PhaseKey(Phase.GO)
-RELEASE: PhaseKey[PauseEndResult] = PhaseKey(Phase.RELEASE)
-UP: PhaseKey[PauseEndResult] = PhaseKey(Phase.UP)
-PAGES: PhaseKey[PagesResult] = PhaseKey(Phase.PAGES)
-UPLOAD: PhaseKey[PacksChecked] = PhaseKey(Phase.UPLOAD)
+PREPARED = PhaseKey[PreparedResult](Phase.PLAN)
+OPEN = PhaseKey[PreflightResult](Phase.OPEN)
+SKELETON = PhaseKey[DumpedConnections](Phase.SKELETON)
+SHADOW = PhaseKey[ShadowResult](Phase.SHADOW)
+GO = PhaseKey[PauseEndResult](Phase.GO)
+RELEASE = PhaseKey[PauseEndResult](Phase.RELEASE)
+UP = PhaseKey[PauseEndResult](Phase.UP)
+PAGES = PhaseKey[PagesResult](Phase.PAGES)
+UPLOAD = PhaseKey[PacksChecked](Phase.UPLOAD)
+RESULTS = (PREPARED, OPEN, SKELETON, SHADOW, GO, RELEASE, UP, PAGES, UPLOAD)
+"""Those of a real take."""

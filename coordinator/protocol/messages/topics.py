@@ -189,15 +189,15 @@ class OlderCopiesAnswer(TypedDict):
     """The jobs whose older copy has still run on this node. It was ended now, or at an earlier question."""
 
 
-END_OLDER_COPIES: Topic[OlderCopiesQuestion, OlderCopiesAnswer] = Topic("end-older-copies")
-SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
-RANKS: Topic[RanksQuestion, RanksAnswer] = Topic("ranks")
-LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
-START: Topic[StartQuestion, StartAnswer] = Topic("start")
-TREES: Topic[JobQuestion, TreesAnswer] = Topic("trees")
-CONTAINERS: Topic[JobQuestion, ContainerTreesAnswer] = Topic("containers")
-ROLL_BACK: Topic[RollbackQuestion, NoAnswer] = Topic("roll-back")
-REMOVE: Topic[RemoveQuestion, RemoveAnswer] = Topic("remove")
+END_OLDER_COPIES = Topic[OlderCopiesQuestion, OlderCopiesAnswer]("end-older-copies")
+SOCKETS = Topic[TreeQuestion, SocketsAnswer]("sockets")
+RANKS = Topic[RanksQuestion, RanksAnswer]("ranks")
+LISTENERS = Topic[ListenersQuestion, ListenersAnswer]("listeners")
+START = Topic[StartQuestion, StartAnswer]("start")
+TREES = Topic[JobQuestion, TreesAnswer]("trees")
+CONTAINERS = Topic[JobQuestion, ContainerTreesAnswer]("containers")
+ROLL_BACK = Topic[RollbackQuestion, NoAnswer]("roll-back")
+REMOVE = Topic[RemoveQuestion, RemoveAnswer]("remove")
 
 # -- leases -------------------------------------------------------------------------------
 
@@ -254,8 +254,8 @@ class LeaseAnswer(TypedDict):
     """Seconds since the witness learned of each of the job's leases, oldest lease first."""
 
 
-GUARD: Topic[GuardQuestion, NoAnswer] = Topic("guard")
-LEASE: Topic[LeaseQuestion, LeaseAnswer] = Topic("lease")
+GUARD = Topic[GuardQuestion, NoAnswer]("guard")
+LEASE = Topic[LeaseQuestion, LeaseAnswer]("lease")
 
 # -- the cache ----------------------------------------------------------------------------
 
@@ -350,7 +350,7 @@ class CacheAnswer(TypedDict, total=False):
 
 
 CacheQuestion = CacheLook | CachePut | CacheFill | CachePinning | CacheSettle
-CACHE: Topic[CacheQuestion, CacheAnswer] = Topic("cache")
+CACHE = Topic[CacheQuestion, CacheAnswer]("cache")
 
 # -- health and slow ranks ----------------------------------------------------------------
 
@@ -453,8 +453,8 @@ class WaitsAnswer(TypedDict, total=False):
     silent: str
 
 
-HEALTH: Topic[HealthQuestion, HealthAnswer] = Topic("health")
-WAITS: Topic[WaitsQuestion, WaitsAnswer] = Topic("waits")
+HEALTH = Topic[HealthQuestion, HealthAnswer]("health")
+WAITS = Topic[WaitsQuestion, WaitsAnswer]("waits")
 
 # -- NICs that are out of use -------------------------------------------------------------
 
@@ -485,7 +485,7 @@ class NicUseAnswer(TypedDict):
     """The names of all disabled NICs of the node."""
 
 
-NIC_USE: Topic[NicUseQuestion, NicUseAnswer] = Topic("nic-use")
+NIC_USE = Topic[NicUseQuestion, NicUseAnswer]("nic-use")
 
 # -- tests of the network -----------------------------------------------------------------
 
@@ -571,8 +571,8 @@ class LinkMeasureAnswer(TypedDict):
     """The measured rate or the error of each network path, in the order of the question's paths."""
 
 
-FLOW_ECHO: Topic[FlowEchoQuestion, FlowEchoAnswer] = Topic("flow-echo")
-NICS: Topic[LinkTestQuestion, NicsAnswer] = Topic("nics")
-LINK_LISTEN: Topic[LinkListenQuestion, LinkListenAnswer] = Topic("link-listen")
-LINK_MEASURE: Topic[LinkMeasureQuestion, LinkMeasureAnswer] = Topic("link-measure")
-LINK_CLOSE: Topic[LinkTestQuestion, NoAnswer] = Topic("link-close")
+FLOW_ECHO = Topic[FlowEchoQuestion, FlowEchoAnswer]("flow-echo")
+NICS = Topic[LinkTestQuestion, NicsAnswer]("nics")
+LINK_LISTEN = Topic[LinkListenQuestion, LinkListenAnswer]("link-listen")
+LINK_MEASURE = Topic[LinkMeasureQuestion, LinkMeasureAnswer]("link-measure")
+LINK_CLOSE = Topic[LinkTestQuestion, NoAnswer]("link-close")

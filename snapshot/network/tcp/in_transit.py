@@ -12,7 +12,6 @@ from socket import IPPROTO_TCP
 from typing import Any, NamedTuple, TypedDict
 
 from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
-from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpState
 
@@ -113,6 +112,9 @@ def _from_socket(one: TcpSocket) -> InTransitEnd:
 
 def tcp_sockets_in_images(folder: Path) -> list[Any]:
     """Return the entries of the TCP sockets in criu's images in `folder` (images/sk-inet.proto)."""
+    # Reports import this module for its message, and should not load criu's images.
+    from cw_snapshot.snapshot.criu import images
+
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     return [entry.isk for entry in entries if entry.isk.proto == IPPROTO_TCP]
 

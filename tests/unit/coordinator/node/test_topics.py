@@ -1,22 +1,22 @@
 """The agent's table of topics. It names handlers as text, so these tests check what mypy can't."""
 
 import inspect
-from typing import get_args, get_origin, get_type_hints
+from typing import get_args, get_origin
 
 import pytest
 
 from cw_snapshot.coordinator.node import topics as routing
 from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check, type_arguments
 
 
 def declared_types():
     """Return the types of question and answer for each declared topic."""
     types = {}
     for module in (checkup, containers, probes, same_step, topics):
-        hints = get_type_hints(module)
-        for name, topic in vars(module).items():
+        for topic in vars(module).values():
             if isinstance(topic, topics.Topic):
-                types[topic] = get_args(hints.get(name) or topic.__orig_class__)
+                types[topic] = type_arguments(topic)
     return types
 
 
@@ -43,7 +43,27 @@ def test_the_agent_fills_in_every_field_for_the_caller():
 
 def test_a_question_cannot_name_its_own_caller(monkeypatch):
     monkeypatch.setattr(routing.TopicRoute, "load", lambda _: lambda _node, _settings, question: question)
-    assert routing.answer(topics.REMOVE, "n1", None, {"who": {"uid": 0}}, {"uid": 7}) == {"who": {"uid": 7}}
+    question = {"job": "train", "who": {"uid": 0}}
+    assert routing.answer(topics.REMOVE, "n1", None, question, {"uid": 7})["who"] == {"uid": 7}
+
+
+def test_a_wrong_question_never_reaches_its_handler(monkeypatch):
+    monkeypatch.setattr(routing.TopicRoute, "load", lambda _: pytest.fail("it was loaded"))
+    with pytest.raises(BadMessageError, match=r"question about 'sockets'.*got `str` - at `\$.tree`"):
+        routing.answer("sockets", "n1", None, {"job": "train", "tree": "0"}, {})
+
+
+def test_a_newer_releases_field_reaches_the_handler(monkeypatch):
+    monkeypatch.setattr(routing.TopicRoute, "load", lambda _: lambda _node, _settings, question: question)
+    question = {"job": "not UTF-8: \udcff", "tree": 0, "newer": [1]}
+    assert routing.answer("sockets", "n1", None, question, {}) == question
+
+
+@pytest.mark.parametrize("topic", routing.ROUTES)
+def test_the_types_of_a_topic_can_be_checked(topic):
+    for declared in type_arguments(topic):
+        with pytest.raises(BadMessageError, match="Expected `object`, got `array`"):
+            check([], declared, "It")
 
 
 def test_users_may_ask_only_about_their_jobs_and_the_repository():

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 
@@ -33,10 +32,10 @@ def choose(
     """The last replies, and the most connections that a node has tried."""
     chair, tried = QuiesceRounds(cut()), dict.fromkeys(first, 0)
     told = chair(first, 0)
-    while any(reply["step"] == QuiesceStep.PROBE for reply in told.values()):
+    while any(reply["step"] == "probe" for reply in told.values()):
         reports = dict(first)
         for member, reply in told.items():
-            if reply["step"] == QuiesceStep.PROBE:
+            if reply["step"] == "probe":
                 [targets] = reply["values"]
                 tried[member] += len(targets)
                 good = [nic for nic, (to, _, _) in targets.items() if not dead(member, *to.split("/"))]
@@ -61,7 +60,7 @@ def without(*cables: str) -> Callable[[str, str, str], bool]:
 )
 def test_all_get_the_first_nic_that_connects_all(dead: Any, nic: str, most: int) -> None:
     told, tried = choose({f"n{i}": node(f"n{i}") for i in range(2048)}, dead)
-    assert {(reply["step"], *reply["values"]) for reply in told.values()} == {(QuiesceStep.BIND, nic)}
+    assert {(reply["step"], *reply["values"]) for reply in told.values()} == {("bind", nic)}
     assert (tried, sum(bool(reply.get("avoided")) for reply in told.values())) == (most, bool(nic))
 
 
@@ -75,7 +74,7 @@ def test_all_get_the_first_nic_that_connects_all(dead: Any, nic: str, most: int)
 )
 def test_otherwise_all_refuse(second: Facts, cables: tuple[str, ...], word: str) -> None:
     told, _ = choose({"n1": node("n1"), "n2": second}, without(*cables))
-    assert {reply["step"] for reply in told.values()} == {QuiesceStep.REFUSE}
+    assert {reply["step"] for reply in told.values()} == {"refuse"}
     assert "n2 does not reach n1 at n1/eth0" in told["n1"]["why"] and word in str(told["n1"]["why"])
 
 
@@ -88,9 +87,9 @@ def test_only_nodes_that_share_communicators_need_each_other() -> None:
 def test_an_older_agent_waits_and_is_named() -> None:
     first = {"n1": node("n1"), "n2": OLDER, "n3": node("n3")}
     told, _ = choose(first, without())
-    assert (told["n1"]["unchecked"], told["n2"]) == (["n2"], {"step": QuiesceStep.TARGET, "values": [{}]})
-    assert choose(first, without("n3/eth0"))[0]["n1"]["step"] == QuiesceStep.REFUSE
+    assert (told["n1"]["unchecked"], told["n2"]) == (["n2"], {"step": "target", "values": [{}]})
+    assert choose(first, without("n3/eth0"))[0]["n1"]["step"] == "refuse"
 
 
 def test_an_older_coordinator_takes_the_first_question_for_a_busy_rank() -> None:
-    assert cut()({"n1": node("n1")}, 0)["n1"]["step"] == QuiesceStep.TARGET
+    assert cut()({"n1": node("n1")}, 0)["n1"]["step"] == "target"

@@ -9,7 +9,6 @@ from functools import cache
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep
 from cw_snapshot.coordinator.protocol.quiesce import (
     QuiesceSearch,
     raise_targets,
@@ -147,17 +146,15 @@ def cut():
 
 
 def test_the_steps_of_a_cut(cut):
-    assert rounds(cut, 0, {}, {"counts": {}}) == {"step": QuiesceStep.TARGET, "values": [{"A": 3}]}
-    assert rounds(cut, 1, {}, {"busy": True})["step"] is QuiesceStep.TARGET
-    assert rounds(cut, 2, {}, {})["step"] is QuiesceStep.PREPARE
-    assert rounds(cut, 3, {"fresh": "ff"}, {}) == {"step": QuiesceStep.ARM, "values": [{"A": "ff"}]}
+    assert rounds(cut, 0, {}, {"counts": {}}) == {"step": "target", "values": [{"A": 3}]}
+    assert rounds(cut, 1, {}, {"busy": True})["step"] == "target"
+    assert rounds(cut, 2, {}, {})["step"] == "prepare"
+    assert rounds(cut, 3, {"fresh": "ff"}, {}) == {"step": "arm", "values": [{"A": "ff"}]}
 
 
 def test_ranks_that_stick_are_thawed_and_in_the_end_named(cut):
     told = [rounds(cut, now, {}, {"counts": {"A": 2}}) for now in range(38)]
-    assert [t["step"] for t in told if t["step"] is not QuiesceStep.TARGET] == [QuiesceStep.RETRY] * 3 + [
-        QuiesceStep.FAIL
-    ]
+    assert [t["step"] for t in told if t["step"] != "target"] == ["retry"] * 3 + ["fail"]
     assert told[-1]["why"] == ["n1 pid 7 made 2 of 3 calls on A"]
 
 
@@ -165,7 +162,7 @@ def test_ranks_may_follow_one_that_has_destroyed_their_communicator(cut):
     gone = {"comms": [], "counts": {}}
     assert rounds(cut, 0, gone, {})["values"] == [{}]
     assert rounds(cut, 1, gone, {})["values"] == [{"A": 4}]
-    assert rounds(cut, 1.5, gone, gone)["step"] is QuiesceStep.ARM
+    assert rounds(cut, 1.5, gone, gone)["step"] == "arm"
 
 
 def test_ranks_connect_in_up_only_if_all_can(cut):

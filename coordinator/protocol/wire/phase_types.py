@@ -1,0 +1,52 @@
+"""The declared types of each phase's input and result, which both ends of an operation's stream check."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages import migration, restore, take
+from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+
+INPUTS: dict[Phase, Any] = {
+    Phase.SHADOW: take.ShadowInput,
+    Phase.FETCH: restore.FetchInput,
+    Phase.AHEAD: migration.PreCopyInput,
+    Phase.CUT: migration.CutInput,
+    Phase.REBUILD: migration.RebuildInput | migration.ContainerInput,
+}
+"""No two kinds of operation send an input with the same phase."""
+
+
+def check_input(phase: Phase, message: object) -> None:
+    """Check what the coordinator has sent with a phase.
+
+    :raises BadMessageError: it has not the declared type.
+    """
+    check(message, INPUTS.get(phase, dict), f"The coordinator's input for the phase {phase}")
+
+
+def check_result(begin: wire.Begin, phase: Phase, message: object, participant: str) -> None:
+    """Check a participant's result of a phase.
+
+    :param begin: the request that the participant was sent.
+    :raises BadMessageError: it has not the declared type.
+    """
+    declared = [type_arguments(key)[0] for key in _result_keys(begin) if key.phase is phase]
+    if begin.HasField("move"):
+        declared.append(migration.PhaseFindings)
+    for result_type in declared or [dict]:
+        check(message, result_type, f"The result of the phase {phase} from {participant}")
+
+
+def _result_keys(begin: wire.Begin) -> tuple[PhaseKey[Any], ...]:
+    if begin.HasField("take"):
+        return (take.PLAN,) if begin.take.plan_only else take.RESULTS
+    if begin.HasField("restore"):
+        return restore.RESULTS
+    if begin.move.role == MigrationRole.SOURCE:
+        return (*migration.SOURCE_RESULTS, *migration.RESULTS)
+    return migration.RESULTS
