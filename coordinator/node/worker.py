@@ -53,7 +53,6 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, Quie
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeTakeRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import phase_types, remote_errors, service
-from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
 from cw_snapshot.coordinator.records.directory import BusyError, job_lock
@@ -63,6 +62,7 @@ from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.errors import Blame, CwError
+from cw_snapshot.legacy.coordinator_claims import WireBroker
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression

@@ -34,11 +34,11 @@ from cw_snapshot.coordinator.protocol.transport import (
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.protocol.wire.broker import answer_claim
 from cw_snapshot.coordinator.protocol.wire.event_loop import event_loop, wait_for
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.phase_types import check_result
 from cw_snapshot.errors import CwError, InternalError
+from cw_snapshot.legacy.coordinator_claims import answer_claim
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 PhaseInput = ShadowInput | FetchInput | CutInput | PreCopyInput | RebuildInput | ContainerInput

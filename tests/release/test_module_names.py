@@ -22,7 +22,8 @@ def modules(paths):
 
 def todays_modules():
     files = [path for folder in FOLDERS for path in (PROJECT / folder).rglob("*.py")]
-    return modules(str(path.relative_to(PROJECT)) for path in files)
+    moved = [f"legacy/{path.name}" for path in (PROJECT / "src/cw_snapshot/legacy").glob("*.py")]
+    return modules([*(str(path.relative_to(PROJECT)) for path in files), *moved])
 
 
 def test_each_released_module_is_found_and_has_its_name_again():

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
-from cw_snapshot.coordinator.cluster.caches.index_replication import IndexReplication
 from cw_snapshot.coordinator.cluster.caches.inventory import (
     SHORT_TIMEOUT,
     CacheInventory,
@@ -31,6 +30,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 )
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.errors import CwError
+from cw_snapshot.legacy.index_replication import IndexReplication
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, encode_commit

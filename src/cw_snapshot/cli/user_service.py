@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.cli import main as command_line
-from cw_snapshot.cli.base import result_pickles, user_limits
 from cw_snapshot.cli.base import user_client as packets
+from cw_snapshot.cli.base import user_limits
 from cw_snapshot.cli.base.command import report_error, wants_json
 from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY, OnlyForRootError, UserRequest, check
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.records.jobs.ids import id_prefixes
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
+from cw_snapshot.legacy import result_pickles
 
 _BACKLOG = 1 << 20
 """How many bytes of a command's output may wait for the user's client to read them. Beyond that, a command

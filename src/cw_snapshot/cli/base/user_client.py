@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads, print_json_error
 from cw_snapshot.cli.base.user_rules import UserRequest
 from cw_snapshot.coordinator.config.settings import USER_SOCKET, SettingsError, load_settings
@@ -23,6 +22,7 @@ from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, warn_
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.legacy import result_pickles
 
 PACKET = 1 << 15
 """The most bytes of data in one packet."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotLimit
 from cw_snapshot.errors import CwError
+from cw_snapshot.legacy import result_pickles
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0

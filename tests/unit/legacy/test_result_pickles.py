@@ -6,10 +6,10 @@ import io
 from dataclasses import astuple
 from typing import Any
 
-from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
 from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
 from cw_snapshot.errors import ExitCode, LimitError
+from cw_snapshot.legacy import result_pickles
 from cw_snapshot.legacy.pickles import ReleasedUnpickler
 from cw_snapshot.snapshot.findings import Finding, Severity
 
