@@ -10,17 +10,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
-from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
-from cw_snapshot.coordinator.cluster.fencing import fence_nodes
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, stale_trees
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
-from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.host.signals import (
@@ -42,7 +39,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.operation_records import last_snapshot
 from cw_snapshot.coordinator.records.operations.abort import (
     abort_remote_takes_and_migrations,
     abort_takes_and_migrations,
@@ -53,7 +49,7 @@ from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
-from cw_snapshot.coordinator.recovery.lineage import is_later, lineage
+from cw_snapshot.coordinator.recovery.old_incarnation import JobChangedError, OldIncarnation
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.same_step import (
     ReplayBrokenError,
@@ -61,6 +57,7 @@ from cw_snapshot.coordinator.recovery.same_step import (
     SameStepRecovery,
     has_hook,
 )
+from cw_snapshot.coordinator.recovery.snapshot_choice import choose_snapshots, offered_snapshots
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
@@ -69,29 +66,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
-_MAX_SNAPSHOTS = 3
-"""How many snapshots a recovery tries to restore, newest first. If that many fail, the nodes are more likely
-at fault than the snapshots.
-"""
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
 _TAKEN_OVER = ("hold-lost", "old-epoch")
-_SLOW_STORE_TIMEOUT = timedelta(minutes=2)
-
-
-class NothingToRecoverFromError(CwError):
-    """Job {job} has lost {nodes}, and no snapshot of this run is available. The other nodes were not touched.
-
-    Fix: if the store is away, recover again when it is back. Otherwise `cw-snapshot stop {job}`, and start or
-    restore the job yourself.
-    """
-
-    code = "nothing-to-recover-from"
-    exit_code = ExitCode.NOT_FOUND
-
-
-class _JobChangedError(Exception):
-    """Another command has started a tree of the job since the nodes were surveyed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,9 +102,14 @@ class Recovery:
         progress: ProgressSink,
         log: Callable[[str], None],
     ) -> None:
-        self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
-        self._job, self._store = request.job, JobRecords.of(settings)
+        self._request = request
+        self._settings = settings
+        self._cluster = cluster
+        self._progress = progress
+        self._job = request.job
+        self._store = JobRecords.of(settings)
         self._jobs = self._store.cluster
+        self._old = OldIncarnation(self._job, self._jobs, cluster)
         self._known = self._jobs.find(self._job)
         self._detector = FailureDetector(
             self._job, self._jobs, cluster, settings, request.assume_dead, request.broken, log
@@ -159,7 +141,7 @@ class Recovery:
                     try:
                         restored = self._recover(self._detect_loss())
                         break
-                    except _JobChangedError:
+                    except JobChangedError:
                         self._report = RecoverReport(self._job, notes=["another command has changed the job"])
                     except ReplayBrokenError as error:
                         broken.append(self._report)
@@ -254,10 +236,10 @@ class Recovery:
             plan_only=self._request.plan_only,
             if_idle=self._request.if_idle,
         )
-        with self._sources(found) as offered:
+        with offered_snapshots(found, self._settings, self._cluster) as offered:
             report.notes += offered.notes
             levels = {candidate.commit.snapshot: candidate.level for candidate in offered.snapshots}
-            commits = self._choose_snapshots(found, offered)
+            commits = choose_snapshots(job, offered, self._settings, report)
             commit = commits[0]
             self._timer.time_death(found)
             self._timer.lap("choice")
@@ -315,13 +297,13 @@ class Recovery:
         self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], replacement: NodeReplacement
     ) -> SameStepRecovery | None:
         """Rescue the survivors if the job has the hook, and kill them. Return the rescue."""
-        running = self._still_running(found.survey)
+        running = self._old.still_running(found.survey)
         replacement.check_holds()
         self._begin_operation(found.job, commit)
         try:
-            replay = (
-                self._rescue(found, running, commit, nodes) if wants_same_step(found.job.labels) else None
-            )
+            replay = None
+            if wants_same_step(found.job.labels):
+                replay = self._rescue(found, running, commit, nodes)
             self._kill_and_fence(found, running)
             self._clear_old_stop(found)
             raise_if_interrupted()
@@ -337,8 +319,8 @@ class Recovery:
         self, found: NodeLossReport, running: Sequence[TreeRecord], commit: Commit, nodes: Sequence[str]
     ) -> SameStepRecovery:
         replay = SameStepRecovery(self._job, self._cluster, list(found.survey.awake))
-        current = (one for one in running if one.incarnation >= found.job.incarnation)
-        replay.rescue([(one.node, one.tree) for one in current], commit.snapshot)
+        current = (tree for tree in running if tree.incarnation >= found.job.incarnation)
+        replay.rescue([(tree.node, tree.tree) for tree in current], commit.snapshot)
         replay.begin_copy(nodes)
         self._timer.lap("rescue")
         return replay
@@ -365,7 +347,7 @@ class Recovery:
                 spares = held.enter_context(replacement.acquire(dead, named, survey, self._request.drain))
             except (NoSpareError, NoSparesError):
                 if not self._request.plan_only:
-                    self._still_running(survey)  # another machine may have put this very job on the spare
+                    self._old.still_running(survey)  # another machine may have put this very job on the spare
                 raise
             yield spares
 
@@ -381,48 +363,15 @@ class Recovery:
         ]
         self._report.notes[:] = kept + self._placement_notes
 
-    @contextmanager
-    def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
-        """A context that yields the job's snapshots that can be restored from the agents' caches or from the
-        repository.
-
-        If the repository is slow to answer and the caches have no snapshot of this incarnation or its
-        ancestors, ask again with a longer timeout.
-        """
-        job, awake = found.job, found.survey.awake
-        ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
-        with ask() as offered:
-            commits = [one.commit for one in offered.snapshots]
-            if offered.complete or lineage(job, commits):
-                yield offered
-                return
-        with ask(_SLOW_STORE_TIMEOUT) as offered:
-            yield offered
-
-    def _choose_snapshots(self, found: NodeLossReport, sources: RecoverySources) -> list[Commit]:
-        offered = [candidate.commit for candidate in sources.snapshots]
-        commits = lineage(found.job, offered)[:_MAX_SNAPSHOTS]
-        notes = self._report.notes
-        explained = set(sources.unusable)
-        if offered and offered[0] not in commits:
-            notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
-            explained.add(offered[0].snapshot)
-        # What only dead nodes had is known to nobody else.
-        taken = last_snapshot(self._settings.state_dir, self._job, found.job.started)
-        if taken and taken not in explained and all(is_later(taken, commit) for commit in commits[:1]):
-            notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
-        if not commits:
-            lost = ", ".join(self._report.lost_nodes) or "its trees in an earlier restore"
-            raise NothingToRecoverFromError(job=self._job, nodes=lost, evidence=notes)
-        return commits
-
     def _roll_back_containers(self, found: NodeLossReport, commit: Commit, levels: Mapping[str, str]) -> None:
         """Recover a job in containers: kill the survivors, and wait until the standbys have restored it. They
         choose the snapshot as at any start, and tree 0's node gets the job's record.
 
         :param levels: whether each snapshot is durable or recoverable.
         """
-        job, request, report = found.job, self._request, self._report
+        job = found.job
+        request = self._request
+        report = self._report
         silent = {*self._cluster.nodes, *found.loss.suspects} - set(found.survey.awake)
         declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
         if request.files is not FilePolicy.REWIND:  # the default leaves the standbys their own choice
@@ -433,10 +382,10 @@ class Recovery:
         containers = rollback.survey(without=declared["dead"])
         if rollback.is_restoring(containers):
             raise BusyError(job=job.id, evidence=["its containers are restoring it"])
-        self._still_running(found.survey)
+        self._old.still_running(found.survey)
         chosen = rollback.plan(containers)
         assert containers.loss is not None
-        if request.if_idle and (named := {one.node for one in chosen.values()} & set(request.spares)):
+        if request.if_idle and (named := {standby.node for standby in chosen.values()} & set(request.spares)):
             require_no_other_job(job.id, self._cluster, named)
         nodes = [(chosen.get(t) or containers.loss.survivors[t]).node for t in range(len(job.nodes))]
         self._timer.lap("spares")
@@ -455,8 +404,10 @@ class Recovery:
             if has_hook(commit):
                 self._phase("first-step")
                 trees, report.same_step = rollback.await_replay(containers, trees)
-            nodes, report.snapshot = [one.node for one in trees], trees[0].restored_from
-            report.recovered, report.incarnation = True, trees[0].incarnation
+            nodes = [tree.node for tree in trees]
+            report.snapshot = trees[0].restored_from
+            report.recovered = True
+            report.incarnation = trees[0].incarnation
             for node in report.lost_nodes if request.drain else ():
                 if node not in nodes:
                     Membership.of(self._settings).drain(node, request.drain or "")
@@ -472,56 +423,21 @@ class Recovery:
         trees = stale_trees(found.job, found.survey.seen)
         did = "still runs" if self._request.plan_only else "still ran, and was killed"
         self._report.notes += [
-            f"{one.node}: tree {one.tree} of incarnation {one.incarnation} {did}" for one in trees
+            f"{tree.node}: tree {tree.tree} of incarnation {tree.incarnation} {did}" for tree in trees
         ]
         if not self._request.plan_only:
-            self._kill(trees)
-
-    def _kill(self, trees: Sequence[TreeRecord]) -> None:
-        nodes = [one.node for one in trees]
-        epoch = fence_nodes(self._jobs, self._job, self._cluster, nodes)
-        with self._cluster.connect(nodes) as clients:
-            ends = {
-                s: partial(clients[s.node].end, self._job, s.tree, timedelta(), s.incarnation, epoch)
-                for s in trees
-            }
-            answers_of(ask_all(ends))
+            self._old.kill(trees)
 
     def _kill_and_fence(self, found: NodeLossReport, running: Sequence[TreeRecord]) -> None:
-        """Kill the job's trees on the nodes that answer. If an unreachable node is not known to be off, have
-        the witnesses stop renewing the job's lease and wait until it expires, which kills any tree there. On
+        """Kill the job's trees on the nodes that answer, and wait for the end of its lease on the others. On
         return, no tree of the job runs anywhere.
         """
-        job, safe_at = found.job, 0.0
-        self._jobs.update(
-            job, leaving=found.nodes_of_lost_trees
-        )  # if we fail and they return, the job is still due
-        fence = partial(
-            leases.fence, job.id, job.incarnation, with_witnesses_of(job, self._cluster), job.started
-        )
-        if found.dead_by_lease:
-            left = fence().left
-            safe_at = time.monotonic() + max(left[tree] for tree in found.trees_out_of_reach)
-        elif found.lease:
-            with suppress(CwError):  # only in case a node was wrongly assumed dead
-                fence()
-        self._kill(running)
+        safe_at = self._old.fence(found)
+        self._old.kill(running)
         if running:
-            self._timer.time_stop(job, time.time())
+            self._timer.time_stop(found.job, time.time())
         time.sleep(max(0.0, safe_at - time.monotonic()))
         self._timer.lap("stop")
-
-    def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
-        """Ask the nodes again, and return the job's trees that still run, so that they can be killed.
-
-        Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler. If
-        another command has started a tree meanwhile, raise so that the recovery starts over. Otherwise that
-        new tree could be killed too: for older agents, incarnation 0 matches any incarnation.
-        """
-        now = survey_nodes(self._job, self._cluster, then.awake)
-        if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
-            raise _JobChangedError
-        return [one for one in (*now.seen, *(s for s in then.seen if s.node not in now.awake)) if one.runs]
 
     # -- beginning the new one ----------------------------------------------------------
 
@@ -613,7 +529,7 @@ class Recovery:
 
     def _note_lost_lease(self, before: ClusterJob) -> None:
         """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
-        if before.lease or any(one.get("code") == leases.NO_LEASE for one in before.start_findings):
+        if before.lease or any(finding.get("code") == leases.NO_LEASE for finding in before.start_findings):
             what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
             fix = "bring the witnesses back; a policy with `lease` then gives it a new one"
             lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
@@ -624,7 +540,8 @@ class Recovery:
     def _note_running(self, restored: RestoreReport) -> None:
         self._timer.time_running()
         report = self._report
-        report.recovered, report.incarnation = True, restored.incarnation
+        report.recovered = True
+        report.incarnation = restored.incarnation
         report.notes += restored.notes
         for tree, facts in zip(report.trees, restored.node_facts.values(), strict=True):
             tree["source_bytes"] = facts.get("source_bytes")

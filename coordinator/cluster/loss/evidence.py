@@ -13,6 +13,8 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError
 
+_MOST_DOUBTS = 8
+
 
 def marked_off(settings: Settings, nodes: Iterable[str]) -> set[str]:
     """Return those of these nodes whose state files say that they are off.
@@ -39,7 +41,7 @@ def ask_kubernetes(
     survey: JobSurvey, settings: Settings, awake: Sequence[str]
 ) -> tuple[JobSurvey, dict[str, str]]:
     """Return the survey with what Kubernetes says of the nodes that lack proof, if that counts for the job.
-    Also return, for each node that it has not given up, the reason.
+    Also return, for the first nodes that it has not given up, the reason.
 
     :param awake: nodes that answer. The first shows whether agents are named after their Nodes.
     """
@@ -59,4 +61,7 @@ def ask_kubernetes(
             doubts[node] = doubt
         else:
             silent[node] = replace(silent[node], given_up_by_kubernetes=True)
+        # The job lacks proof already, and more requests would only lengthen the list of reasons.
+        if len(doubts) == _MOST_DOUBTS:
+            break
     return replace(survey, silent=silent), doubts

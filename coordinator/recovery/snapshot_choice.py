@@ -1,0 +1,77 @@
+"""Chooses the snapshots from which `cw-snapshot recover` tries to restore a job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources, recovery_sources
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.operation_records import last_snapshot
+from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
+from cw_snapshot.coordinator.recovery.lineage import is_later, lineage
+from cw_snapshot.coordinator.recovery.reports import RecoverReport
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.format.commit import Commit
+
+_MAX_SNAPSHOTS = 3
+"""How many snapshots a recovery tries to restore, newest first. If that many fail, the nodes are more likely
+at fault than the snapshots.
+"""
+_SLOW_STORE_TIMEOUT = timedelta(minutes=2)
+
+
+class NothingToRecoverFromError(CwError):
+    """Job {job} has lost {nodes}, and no snapshot of this run is available. The other nodes were not touched.
+
+    Fix: if the store is away, recover again when it is back. Otherwise `cw-snapshot stop {job}`, and start or
+    restore the job yourself.
+    """
+
+    code = "nothing-to-recover-from"
+    exit_code = ExitCode.NOT_FOUND
+
+
+@contextmanager
+def offered_snapshots(
+    found: NodeLossReport, settings: Settings, cluster: Cluster
+) -> Iterator[RecoverySources]:
+    """Yield the job's snapshots that can be restored from the agents' caches or from the repository."""
+    job = found.job
+    ask = partial(recovery_sources, settings, cluster, job.id, found.survey.awake, members=job.nodes)
+    with ask() as offered:
+        commits = [candidate.commit for candidate in offered.snapshots]
+        if offered.complete or lineage(job, commits):
+            yield offered
+            return
+    # The repository is slow, and the caches have nothing of this run. Waiting is better than giving up.
+    with ask(_SLOW_STORE_TIMEOUT) as offered:
+        yield offered
+
+
+def choose_snapshots(
+    job: ClusterJob, sources: RecoverySources, settings: Settings, report: RecoverReport
+) -> list[Commit]:
+    """Return the snapshots to try, newest first. The report gets a note on each newer one that is left out.
+
+    :raises NothingToRecoverFromError: none is of this run of the job.
+    """
+    offered = [candidate.commit for candidate in sources.snapshots]
+    commits = lineage(job, offered)[:_MAX_SNAPSHOTS]
+    notes = report.notes
+    explained = set(sources.unusable)
+    if offered and offered[0] not in commits:
+        notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
+        explained.add(offered[0].snapshot)
+    # What only dead nodes had is known to nobody else.
+    taken = last_snapshot(settings.state_dir, job.id, job.started)
+    if taken and taken not in explained and all(is_later(taken, commit) for commit in commits[:1]):
+        notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
+    if not commits:
+        lost = ", ".join(report.lost_nodes) or "its trees in an earlier restore"
+        raise NothingToRecoverFromError(job=job.id, nodes=lost, evidence=notes)
+    return commits
