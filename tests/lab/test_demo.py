@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(900)]
 DEMO = Path(__file__).parents[2] / "examples" / "demo.py"
 
 
-@pytest.mark.quick("same-step")
+@pytest.mark.quick("P5", "same-step")
 def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     command = [sys.executable, DEMO, "--steps", "400", "--keep", tmp_path / "kept"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:

@@ -27,7 +27,6 @@ PHASES = [phase.value for phase in GPU_MIGRATION]
 
 @pytest.mark.usefixtures("nodes")
 @pytest.mark.parametrize(("program", "net"), [("splits", "sockets"), slow("1f1b", "plugin")])
-@pytest.mark.quick("gpu-migration")
 def test_ranks_move_to_other_gpus_and_onto_a_former_node(job: NcclJob, program: str, net: str) -> None:
     if net == "plugin":
         job.use_plugin()

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.root, real_nccl.needed]
 
 
 @pytest.mark.parametrize(("link", "finalizes"), [("ib", True), slow("roce", False)])
-@pytest.mark.quick("rdma-snapshots")
+@pytest.mark.quick("gpu-migration", "rdma-snapshots")
 def test_take_restore_and_migrate(job: NcclJob, make_lab: MakeLab, link: str, finalizes: bool) -> None:
     nodes = RdmaNodes(job, make_lab, link=link)
     if finalizes:

@@ -41,7 +41,6 @@ def test_losses_are_identical_after_kill_and_restore(
     engine.assert_clean()
 
 
-@pytest.mark.quick("P5")
 def test_ranks_started_by_us(engine: Engine, undisturbed: dict[int, list[str]], slow: Path) -> None:
     """--nproc-per-node instead of torchrun. Two takes, a restore, and a snapshot of the restored job."""
     out = engine.folder / "out"
