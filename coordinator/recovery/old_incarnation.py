@@ -32,23 +32,23 @@ class OldIncarnation:
     jobs: ClusterJobStore
     cluster: Cluster
 
-    def still_running(self, then: NodeSurvey) -> list[TreeRecord]:
+    def still_running(self, earlier: NodeSurvey) -> list[TreeRecord]:
         """Ask the nodes again, and return the job's trees that still run, so that they can be killed.
 
         Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler.
 
-        :raises JobChangedError: another command has started a tree meanwhile. That tree could be killed too:
-            for older agents, incarnation 0 matches any incarnation.
+        :raises JobChangedError: another command has started a tree meanwhile. It must not be killed, and an
+            older agent that is told to kill incarnation 0 kills whichever it has.
         """
-        now = survey_nodes(self.job, self.cluster, then.awake)
-        if {tree.identity for tree in now.seen} - {tree.identity for tree in then.seen}:
+        now = survey_nodes(self.job, self.cluster, earlier.awake)
+        if {tree.identity for tree in now.seen} - {tree.identity for tree in earlier.seen}:
             raise JobChangedError
-        on_silent_nodes = [tree for tree in then.seen if tree.node not in now.awake]
+        on_silent_nodes = [tree for tree in earlier.seen if tree.node not in now.awake]
         return [tree for tree in (*now.seen, *on_silent_nodes) if tree.runs]
 
     def fence(self, found: NodeLossReport) -> float:
-        """Have the witnesses stop renewing the job's lease, which kills its trees on unreachable nodes.
-        Return the monotonic time from which no tree runs there.
+        """Record which nodes the job leaves, and have the witnesses stop renewing its lease. That kills its
+        trees on unreachable nodes. Return the monotonic time from which no tree runs there, or 0 for now.
         """
         job = found.job
         # If we fail and the lost nodes return, the job must still be recovered.

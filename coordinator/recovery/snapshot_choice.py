@@ -56,7 +56,7 @@ def offered_snapshots(
 def choose_snapshots(
     job: ClusterJob, sources: RecoverySources, settings: Settings, report: RecoverReport
 ) -> list[Commit]:
-    """Return the snapshots to try, newest first. The report gets a note on each newer one that is left out.
+    """Return the snapshots to try, newest first. The report gets a note if the newest is not among them.
 
     :raises NothingToRecoverFromError: none is of this run of the job.
     """
@@ -69,7 +69,8 @@ def choose_snapshots(
         explained.add(offered[0].snapshot)
     # What only dead nodes had is known to nobody else.
     taken = last_snapshot(settings.state_dir, job.id, job.started)
-    if taken and taken not in explained and all(is_later(taken, commit) for commit in commits[:1]):
+    is_missing = taken and (not commits or is_later(taken, commits[0]))
+    if is_missing and taken not in explained:
         notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
     if not commits:
         lost = ", ".join(report.lost_nodes) or "its trees in an earlier restore"

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
+from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
 from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
@@ -120,6 +121,8 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
                 folder.writing(f"mirror-of-{rank.rank}") as copy,
             ):
                 report = ask_hook(rank.pid, "rescue", [own, copy], _STOPPING)
+            # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
+            check(report, RescueReport, "Its report")
             mirrored = int(report["mirrored"]["rank"])
             (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored}")
             answer["reports"].append(cast(RescueReport, report))

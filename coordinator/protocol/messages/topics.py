@@ -1,8 +1,8 @@
 """The kinds of question (topics) that the coordinator can put to an agent by the gRPC method `Ask`, each with
 the types of its question and its answer.
 
-To add one, declare it here, and give it a row in coordinator/node/topics.py. An older agent answers it
-with the error `unknown-topic`.
+To add one, declare it here as `Topic[Question, Answer](name)`, and give it a row in
+coordinator/node/topics.py. An older agent answers it with the error `unknown-topic`.
 """
 
 from __future__ import annotations

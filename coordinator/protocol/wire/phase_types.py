@@ -47,6 +47,7 @@ def _result_keys(begin: wire.Begin) -> tuple[PhaseKey[Any], ...]:
         return (take.PLAN,) if begin.take.plan_only else take.RESULTS
     if begin.HasField("restore"):
         return restore.RESULTS
+    # A migration.
     if begin.move.role == MigrationRole.SOURCE:
         return (*migration.SOURCE_RESULTS, *migration.RESULTS)
     return migration.RESULTS

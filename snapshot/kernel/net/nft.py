@@ -83,9 +83,17 @@ def apply(commands: str) -> None:
 def tables() -> list[tuple[str, str]]:
     """Return the family and name of every table; none if nft does not work here."""
     try:
-        rows = [line.split() for line in _run("list tables\n").splitlines()]
+        return list_tables()
     except NftError:
         return []
+
+
+def list_tables() -> list[tuple[str, str]]:
+    """Return the family and name of every table.
+
+    :raises NftError: they could not be listed.
+    """
+    rows = [line.split() for line in _run("list tables\n").splitlines()]
     return [(row[1], row[2]) for row in rows if len(row) >= 3 and row[0] == "table"]
 
 

@@ -14,11 +14,13 @@ import fcntl
 import json
 import logging
 import os
+import subprocess
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel.net import nft
+from cw_snapshot.snapshot.native import tool
 from cw_snapshot.snapshot.network.translation.route_records import RECORDS_FOLDER, Redirect
 
 _log = logging.getLogger(__name__)
@@ -34,48 +36,75 @@ def reserve(table: str, redirects: Iterable[Redirect], here: Collection[str]) ->
     :param here: this node's addresses.
     """
     ports = {redirect.port for redirect in redirects if redirect.port and redirect.address in here}
-    _update({table: sorted(ports)})
-
-
-def release_unused() -> None:
-    """Release the ports of tables that are gone. Logs a failure."""
-    _update({})
-
-
-def _update(changes: dict[str, list[int]]) -> None:
-    path = RECORDS_FOLDER / f"ports.{nft.network_namespace()}"
     # Most jobs never return to a node, and this runs in a migration's pause.
-    if not any(changes.values()) and not path.exists():
+    if not ports and not _record_path().exists():
         return
     try:
         with _locked():
-            _apply(path, changes)
+            by_table, added = _read()
+            _change(by_table | {table: sorted(ports)}, added)
     except OSError as error:
         _log.warning("warning: a new listener may get a redirected port, and not be reached: %s", error)
 
 
-def _apply(path: Path, changes: dict[str, list[int]]) -> None:
-    stored = json.loads(path.read_text()) if path.exists() else {"tables": {}, "added": []}
-    # A tree's owned table has this suffix, and outlives the plain one in a flush.
-    installed = {name.removesuffix("-held") for _, name in nft.tables()}
-    by_table = stored["tables"] | changes
-    needed = {table: ports for table, ports in by_table.items() if ports and table in installed}
-    wanted = {port for ports in needed.values() for port in ports}
-
-    reserved = _parse(_SETTING.read_text())
-    of_others = reserved - set(stored["added"])
-    if needed and needed == stored["tables"] and wanted | of_others == reserved:
+def release_unused() -> None:
+    """Release the ports of tables that are gone. After a failure they stay reserved, which harms nothing."""
+    if not _record_path().exists():
         return
-    # If we are killed between two writes, the file must name every port that we may have added.
-    _store(path, needed, (reserved | wanted) - of_others)
-    _SETTING.write_text(_format(wanted | of_others))
+    with suppress(OSError, nft.NftError), _locked():
+        by_table, added = _read()
+        # A tree's owned table has this suffix, and outlives the plain one in a flush.
+        installed = {name.removesuffix("-held") for _, name in nft.list_tables()}
+        kept = {table: ports for table, ports in by_table.items() if table in installed}
+        if kept != by_table or not kept:
+            _change(kept, added)
+
+
+def _change(by_table: dict[str, list[int]], added: set[int]) -> None:
+    """Reserve exactly the ports of these tables, beside those of others.
+
+    :param added: the ports that we have reserved until now.
+    """
+    needed = {table: ports for table, ports in by_table.items() if ports}
+    wanted = {port for ports in needed.values() for port in ports}
+    reserved = _parse(_SETTING.read_text())
+    of_others = reserved - added
+    if wanted | of_others != reserved:
+        # If we are killed after the next two lines, the record must name every port that we have added.
+        _store(needed, (reserved | wanted) - of_others)
+        _write_setting(_format(wanted | of_others))
     if needed:
-        _store(path, needed, wanted - of_others)
+        _store(needed, wanted - of_others)
     else:
-        path.unlink()
+        _record_path().unlink(missing_ok=True)
 
 
-def _store(path: Path, tables: dict[str, list[int]], added: Iterable[int]) -> None:
+def _write_setting(text: str) -> None:
+    if not os.statvfs(_SETTING).f_flag & os.ST_RDONLY:
+        _SETTING.write_text(text)
+        return
+    # An agent's container has /proc/sys read-only, but may mount a /proc of its own.
+    command = [tool("unshare"), "--mount-proc", "--", "tee", str(_SETTING)]
+    done = subprocess.run(command, input=text, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise OSError(f"{_SETTING} is read-only here: {done.stderr.strip()}")
+
+
+def _record_path() -> Path:
+    return RECORDS_FOLDER / f"ports.{nft.network_namespace()}"
+
+
+def _read() -> tuple[dict[str, list[int]], set[int]]:
+    """Return the ports that each table needs, and those that we have reserved."""
+    try:
+        record = json.loads(_record_path().read_text())
+    except FileNotFoundError:
+        return {}, set()
+    return record["tables"], set(record["added"])
+
+
+def _store(tables: dict[str, list[int]], added: Iterable[int]) -> None:
+    path = _record_path()
     draft = path.with_name(f"{path.name}.new")
     draft.write_text(json.dumps({"tables": tables, "added": sorted(added)}))
     draft.replace(path)
