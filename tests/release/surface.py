@@ -64,7 +64,9 @@ def commands(context: click.Context) -> Iterator[tuple[str, list[str]]]:
 
 
 def modules() -> Iterator[ModuleType]:
-    for part in ("cli", "coordinator", "errors", "lab", "snapshot", "storage"):
+    for part in ("cli", "coordinator", "errors", "lab", "legacy", "snapshot", "storage"):
+        if part == "legacy" and not importlib.util.find_spec("cw_snapshot.legacy"):  # an older release
+            continue
         yield (package := importlib.import_module(f"cw_snapshot.{part}"))
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if not module.name.endswith("__main__"):
