@@ -218,12 +218,12 @@ def test_no_take_gets_ahead_of_a_move(cluster: Cluster, runner: Runner) -> None:
 def test_a_runner_is_killed_in_a_restart(
     engine: Engine, make_lab: MakeLab, loss: str, incarnation: int
 ) -> None:
-    """With its commands, as systemd does it. A connection to the outside keeps the job from moving alive."""
+    """With its commands, as systemd does it. A transfer to the outside keeps the job from moving alive."""
     cluster = Cluster(engine, make_lab(nodes=4, nics=1), ())
     runner, fields = Runner(cluster), (f"on_node_loss: {loss}", "migrate: {on: [drain], every: 1s}")
     for job, nodes, call in (
         ("outside", "n4", "create_server(('', 7000))"),
-        ("train", "n1,n2", "create_connection(('n4', 7000))"),
+        ("train", "n1,n2", "create_connection(('n4', 7000)); s.send(bytes(1 << 24), socket.MSG_DONTWAIT)"),
     ):
         program = f"import socket, time; s = socket.{call}; print('ready', flush=True); time.sleep(999)"
         engine.job(job, [sys.executable, "-c", program], "--nodes", nodes)

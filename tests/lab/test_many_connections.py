@@ -42,6 +42,7 @@ def test_the_default_limit_of_the_pause_grows(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # it must stay within the default limit of the pause
 @pytest.mark.timeout(1200)
 def test_taken_moved_and_restored_elsewhere(cluster: Cluster) -> None:
     engine = cluster.engine

@@ -208,6 +208,7 @@ def test_the_metric_remembers_a_node_that_falls_silent(site: Site, tmp_path: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # 1024 handshakes must end within the default timeout
 def test_a_large_cluster_of_which_half_is_silent(site: Site) -> None:
     """One timeout passes, not one for each batch of nodes."""
     raise_descriptor_limit()
