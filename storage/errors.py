@@ -8,7 +8,8 @@ directory and a bucket alike.
 
 from __future__ import annotations
 
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 
 # --- damaged, foreign, incomplete -----------------------------------------------------------
 

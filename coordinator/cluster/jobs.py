@@ -35,7 +35,8 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots

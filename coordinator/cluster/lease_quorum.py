@@ -15,7 +15,8 @@ from cw_snapshot.coordinator.node.lease_witness import lease_state_of
 from cw_snapshot.coordinator.protocol.lease_rules import LeaseState, majority
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import LeaseChange, LeaseQuestion
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 _LIMIT = timedelta(seconds=5)
 _THREADS = 64

@@ -28,7 +28,8 @@ from cw_snapshot.coordinator.protocol.messages.records import lease_json
 from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.handling import Blame, Retry
 
 PROTOCOL = 6
 """The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a

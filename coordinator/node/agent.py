@@ -60,7 +60,8 @@ from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_o
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns

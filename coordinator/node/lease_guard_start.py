@@ -17,7 +17,8 @@ from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses

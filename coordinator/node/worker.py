@@ -61,7 +61,8 @@ from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.requester import act_for
-from cw_snapshot.errors import Blame, CwError
+from cw_snapshot.errors import CwError
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.legacy.coordinator_claims import WireBroker
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey

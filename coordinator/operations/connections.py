@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd
 
 

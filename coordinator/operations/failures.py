@@ -8,7 +8,8 @@ from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError, TakeAbortedError
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 
 class RestoreAbortedError(CwError):

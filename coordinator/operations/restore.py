@@ -25,7 +25,8 @@ from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
 from cw_snapshot.coordinator.records.liveness import init_holds_lock, process_alive
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository

@@ -16,7 +16,8 @@ from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.liveness import is_our_pid_namespace, process_alive
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
 

@@ -29,7 +29,8 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError
 from cw_snapshot.coordinator.recovery.same_step import RESCUE_LIMIT, SameStepRecovery, SameStepReport
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 _SHOWN = 8
 

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from cw_snapshot.coordinator.host.signals import causing_signal
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 _Snapshot = TypeVar("_Snapshot")
 _Result = TypeVar("_Result")

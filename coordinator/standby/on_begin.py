@@ -54,7 +54,8 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
-from cw_snapshot.errors import CwError, ExitCode, Retry, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 
 class PodNodeSilentError(CwError):

@@ -21,7 +21,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.criu.binary import load_pycriu
 
 _COMMON_MAGIC = 0x54564319

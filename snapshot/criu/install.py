@@ -20,7 +20,8 @@ from urllib.request import urlopen
 
 import zstandard
 
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.criu.binary import bundled_criu
 from cw_snapshot.snapshot.native import loader_in
 

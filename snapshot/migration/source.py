@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.findings import Finding, Severity

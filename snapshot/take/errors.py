@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 
 class TreeChangedError(CwError):

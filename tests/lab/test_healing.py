@@ -223,9 +223,14 @@ def test_a_runner_is_killed_in_a_restart(
     runner, fields = Runner(cluster), (f"on_node_loss: {loss}", "migrate: {on: [drain], every: 1s}")
     for job, nodes, call in (
         ("outside", "n4", "create_server(('', 7000))"),
-        ("train", "n1,n2", "create_connection(('n4', 7000)); s.send(bytes(1 << 24), socket.MSG_DONTWAIT)"),
+        (
+            "train",
+            "n1,n2",
+            "create_connection(('n4', 7000)); Thread(target=s.sendall, args=[bytes(1 << 24)]).start()",
+        ),
     ):
-        program = f"import socket, time; s = socket.{call}; print('ready', flush=True); time.sleep(999)"
+        program = f"from threading import Thread; import socket, time; s = socket.{call}; "
+        program += "print('ready', flush=True); time.sleep(999)"
         engine.job(job, [sys.executable, "-c", program], "--nodes", nodes)
         eventually("it is ready", lambda job=job: "ready" in engine.ok("logs", job).out)
 

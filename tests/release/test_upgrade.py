@@ -126,7 +126,6 @@ for module in (checkup, containers, probes, same_step, topics):
 """
 
 
-@pytest.mark.slow
 def test_a_running_agent_loads_every_handler_after_an_upgrade(lasting: Path, newest: Path) -> None:
     """It imports a topic's handler at the first question, and so from today's files."""
     installation = Installation(lasting, newest)

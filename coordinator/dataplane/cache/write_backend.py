@@ -12,7 +12,8 @@ from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import Forwardin
 from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry, is_cacheable
 from cw_snapshot.coordinator.dataplane.cache.shares import Share, write_share
 from cw_snapshot.coordinator.host.thread_priority import yield_to_job
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.manifest import ManifestRef

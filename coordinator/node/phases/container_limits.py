@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since

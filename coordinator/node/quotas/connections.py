@@ -22,7 +22,8 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.errors import LimitError, Retry
+from cw_snapshot.errors import LimitError
+from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.jobs.user_view import running_jobs_of
 from cw_snapshot.coordinator.records.owners import ROOT
-from cw_snapshot.errors import LimitError, Retry
+from cw_snapshot.errors import LimitError
+from cw_snapshot.errors.handling import Retry
 
 
 def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:

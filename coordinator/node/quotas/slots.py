@@ -7,7 +7,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from cw_snapshot.errors import LimitError, Retry
+from cw_snapshot.errors import LimitError
+from cw_snapshot.errors.handling import Retry
 
 _MINUTE = 60.0
 

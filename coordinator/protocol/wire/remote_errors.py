@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, InternalError, Retry, SystemFailedError
+from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.errors.base import BLAME_BY_EXIT_CODE
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.legacy.error_codes import BLAME_BY_CODE, RETRY_BY_CODE
 
 

@@ -20,7 +20,8 @@ from typing import Any, Protocol
 
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError
-from cw_snapshot.errors import Blame, CwError, ExitCode, InternalError, LimitError, Retry
+from cw_snapshot.errors import CwError, ExitCode, InternalError, LimitError
+from cw_snapshot.errors.handling import Blame, Retry
 
 Document = dict[str, Any]
 """A JSON object."""

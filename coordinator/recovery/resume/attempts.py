@@ -17,7 +17,8 @@ from typing import Any
 
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.recovery.fallback import RESUME, restore_newest
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT

@@ -23,7 +23,8 @@ from typing import Any
 
 from blake3 import blake3
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
 from cw_snapshot.snapshot.files.kinds import FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.records import (

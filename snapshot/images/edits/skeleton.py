@@ -11,7 +11,8 @@ from collections.abc import Collection, Mapping
 from itertools import pairwise
 from pathlib import Path
 
-from cw_snapshot.errors import CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import DumpedTask, ImageDamagedError
 from cw_snapshot.snapshot.files.sink import FileSink

@@ -14,7 +14,8 @@ from datetime import timedelta
 from enum import IntEnum
 from pathlib import Path
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 _MAGIC = b"CWJRNL01"
 _VERSION = 2

@@ -11,7 +11,8 @@ from pathlib import Path
 from socket import IPPROTO_TCP
 from typing import Any, NamedTuple, TypedDict
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpState
 

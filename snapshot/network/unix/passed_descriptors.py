@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding
 

@@ -23,7 +23,8 @@ from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.errors import Blame, CwError, ExitCode, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 from cw_snapshot.storage.errors import IntegrityError, KeyNeededError, SnapshotNotFoundError
 

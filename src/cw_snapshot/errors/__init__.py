@@ -7,25 +7,21 @@ Every other package may import this one. An error's class docstring is the messa
 
 from cw_snapshot._system import missing_calls
 from cw_snapshot.errors.base import (
-    Blame,
     CwError,
     ExitCode,
     InternalError,
     LimitError,
     NativePartsMissingError,
-    Retry,
     SystemFailedError,
     UsageError,
 )
 
 __all__ = [
-    "Blame",
     "CwError",
     "ExitCode",
     "InternalError",
     "LimitError",
     "NativePartsMissingError",
-    "Retry",
     "SystemFailedError",
     "UsageError",
 ]

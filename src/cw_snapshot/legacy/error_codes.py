@@ -110,6 +110,6 @@ _CODES_BY_BLAME = {
 _CODES_BY_BLAME["job"] += tuple(code for code in _CODES_BY_RETRY["at-once"] if code != "pid-taken")
 
 RETRY_BY_CODE = {code: retry for retry, codes in _CODES_BY_RETRY.items() for code in codes}
-"""A value of `errors.Retry`, for the codes that don't have the default."""
+"""A value of `errors.handling.Retry`, for the codes that don't have the default."""
 BLAME_BY_CODE = {code: blame for blame, codes in _CODES_BY_BLAME.items() for code in codes}
-"""A value of `errors.Blame`, for the codes whose exit code does not give it."""
+"""A value of `errors.handling.Blame`, for the codes whose exit code does not give it."""

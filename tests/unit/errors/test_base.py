@@ -13,7 +13,8 @@ import pytest
 
 from cw_snapshot import cli, coordinator, lab, snapshot, storage, tensors
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
-from cw_snapshot.errors import Blame, CwError, ExitCode, Retry
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
 
 RELEASED_CODES = json.loads((Path(__file__).parents[2] / "release/golden/56b7c01c/errors.json").read_text())
 

@@ -28,7 +28,8 @@ from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, mark_arrived
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation.route_records import RouteChanges

@@ -16,7 +16,8 @@ from cw_snapshot.coordinator.recovery.resume.attempts import (
     newest_good,
     resume,
 )
-from cw_snapshot.errors import Blame, CwError, ExitCode
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad, unmark_bad
 from cw_snapshot.storage.catalog.pins import pin, unpin
