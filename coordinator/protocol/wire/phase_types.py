@@ -16,7 +16,7 @@ INPUTS: dict[Phase, Any] = {
     Phase.FETCH: restore.FetchInput,
     Phase.AHEAD: migration.PreCopyInput,
     Phase.CUT: migration.CutInput,
-    Phase.REBUILD: migration.RebuildInput | migration.ContainerInput,
+    Phase.REBUILD: migration.RebuildInput,
 }
 """No two kinds of operation send an input with the same phase."""
 
@@ -26,7 +26,11 @@ def check_input(phase: Phase, message: object) -> None:
 
     :raises BadMessageError: it has not the declared type.
     """
-    check(message, INPUTS.get(phase, dict), f"The coordinator's input for the phase {phase}")
+    declared = INPUTS.get(phase, dict)
+    # A source has nothing to reroute. If its tree is a container's, it is told only where that goes.
+    if phase is Phase.REBUILD and isinstance(message, dict) and "routes" not in message:
+        declared = migration.ContainerInput
+    check(message, declared, f"The coordinator's input for the phase {phase}")
 
 
 def check_result(begin: wire.Begin, phase: Phase, message: object, participant: str) -> None:

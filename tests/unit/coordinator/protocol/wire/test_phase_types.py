@@ -42,7 +42,9 @@ def test_only_a_source_must_describe_its_tree():
         check_result(wire.Begin(move=wire.BeginMove(role="source")), Phase.PLAN, {"findings": []}, "n1")
 
 
-def test_an_input_must_fit_one_member_of_a_union():
+def test_a_right_container_does_not_excuse_wrong_routes():
     check_input(Phase.REBUILD, {"container": {"to": "n3"}})
-    with pytest.raises(BadMessageError, match=r"as a RebuildInput.*; as a ContainerInput.*container.to"):
+    with pytest.raises(BadMessageError, match=r"container\.to"):
         check_input(Phase.REBUILD, {"container": {"to": 3}})
+    with pytest.raises(BadMessageError, match="routes"):
+        check_input(Phase.REBUILD, {"container": {"to": "n3"}, "routes": 3})
