@@ -32,7 +32,7 @@ _MOST_LATE = 8
 _MOST_NOTES = 200_000
 
 
-class ReplayRequest(Protocol):
+class RunningReplay(Protocol):
     """What the hook drives of a `replay.RankReplay`."""
 
     number: int
@@ -45,7 +45,7 @@ class ReplayRequest(Protocol):
     def give_up(self, hook: RankHook) -> None: ...
 
 
-class ComparisonRequest(Protocol):
+class RunningComparison(Protocol):
     """What the hook drives of a `comparison.RankComparison`."""
 
     number: int
@@ -65,9 +65,9 @@ class RankHook:
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
-        self.replay: ReplayRequest | None = None
+        self.replay: RunningReplay | None = None
         """None again once the replay has ended well."""
-        self.comparison: ComparisonRequest | None = None
+        self.comparison: RunningComparison | None = None
         self.update = self.state.lock
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
