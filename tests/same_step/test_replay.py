@@ -69,7 +69,7 @@ def slow(*values):
         # One survivor has passed the gate. The donor is still in it, and finishes the step for the rescue.
         ("optimizer held scaler lerp", 5, 16),
         slow("optimizer held hsdp", 5, 16),
-        slow("optimizer lightning_module.py held", 9, 16),
+        slow("optimizer lightning_module.py held", 7, 16),  # with three ranks an epoch is shorter
     ],
 )
 def test_losses_metrics_and_weights_equal_an_undisturbed_run(trial, case, first, last):
