@@ -63,6 +63,8 @@ class TreeRoutes:
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
         self._remembered: TreeAddresses | None = None
+        self.notes: list[str] = []
+        """What the tree lacks after :meth:`switch`, for the migration's report."""
 
     def prepare(self) -> None:
         """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
@@ -131,6 +133,7 @@ class TreeRoutes:
             redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
             after = switched(before, routes | {"redirects": redirects})
             _store(folder, after)
+            self._reserve_ports(folder, after)
             # Until its translation was installed, only this entry kept a redirected connection's packets from
             # going to the address that was dialled.
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
@@ -147,6 +150,18 @@ class TreeRoutes:
                     routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
                 )
 
+    def _reserve_ports(self, folder: Path, record: RouteRecord) -> None:
+        try:
+            table = RouteHolder(folder).table
+            reserved_ports.reserve(table, (*record.redirects, *record.aliases), record.here)
+        except reserved_ports.NotReservedError as error:
+            self._note(str(error))
+
+    def _note(self, note: str) -> None:
+        """Keep a note for the report. It is logged too, since an agent that switches has no report."""
+        self.notes.append(note)
+        _log.warning("warning: job %s: %s", self.job, note)
+
     def _switch_remembered(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
         """Lead the tree's own calls for earlier addresses to the present ones. Return whether that works."""
         entries = entries_for(targets, routes["moves"], set(routes["here"]))
@@ -154,20 +169,28 @@ class TreeRoutes:
             self._remembered = self._remembered or TreeAddresses(self._top)
             self._remembered.update(entries, keep_bound=True)
         except UnavailableError as error:
-            _log.warning("warning: job %s: %s", self.job, limits_note(error))
+            self._note(limits_note(error))
             return False
         return True
 
     def complete(self) -> None:
-        """After a migration's pause, delete the conntrack entries for TCP ports that NAT no longer redirects.
+        """After a migration's pause, delete the conntrack entries that could break a later connection.
 
-        They could break a connection later. Once our nftables table is gone, connection tracking may be off,
-        so a new connection with the same ports would not replace its stale entry. The next migration turns
-        tracking on again, and NAT would resolve the clash by changing that live connection's port.
+        An entry whose NAT leads to a node that the listener has left: if conntrack has missed the end of that
+        connection, a new connection from the same port follows the entry, and is refused.
+
+        An entry for a TCP port that NAT no longer redirects: once our nftables table is gone, connection
+        tracking may be off, so a new connection with the same ports would not replace the entry. The next
+        migration turns tracking on again, and NAT would resolve the clash by changing that live connection's
+        port.
         """
-        with self._entered() as folder, suppress(conntrack.ConntrackError):  # they expire within minutes
-            if folder:
-                conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
+        with self._entered() as folder, suppress(conntrack.ConntrackError):  # only a rare one is at stake
+            if not folder:
+                return
+            conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
+            record = route_records.read(folder)
+            if record.redirects:
+                conntrack.forget(_misleading(conntrack.flows(socket.IPPROTO_TCP), record))
 
     def cancel(self) -> None:
         """After an aborted migration, stop dropping packets on the tree's connections, and undo
@@ -185,6 +208,26 @@ def _targets(routes: RouteChanges) -> dict[str, str]:
     """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
     ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
     return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
+
+
+def _misleading(
+    tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]], record: RouteRecord
+) -> list[conntrack.Endpoints]:
+    """Return this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
+    redirected to now.
+
+    :param tracked: the ends of each connection before NAT, and those of its replies.
+    """
+    leads_to = {(each.address, each.port): each.to for each in record.redirects if each.kind == "tcp"}
+    found = {}
+    for ends, (replies_from, *_) in tracked:
+        flow = Flow("tcp", str(ends[0]), ends[1], str(ends[2]), ends[3])
+        right = leads_to.get((flow.remote, flow.remote_port))
+        if flow.local in record.here and right not in (None, str(replies_from)):
+            found[flow] = ends
+    # An open connection may be another job's, and would break without its entry.
+    still_open = socket_peers.flows() if found else set()
+    return [ends for flow, ends in found.items() if flow not in still_open]
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:

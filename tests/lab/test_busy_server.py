@@ -59,6 +59,46 @@ def test_the_clients_move(engine, make_lab):
     calls.finish()
 
 
+SAME_PORT = """
+import os, socket, time
+TCP_REPAIR = 19
+def until(name):
+    while not os.path.exists(name): time.sleep(0.01)
+def close_without_a_packet(connection):
+    connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1); connection.close()
+if os.environ['RANK'] == '0':
+    server = socket.create_server(('', 4000))
+    while True:
+        open('listens', 'w').close()
+        connection = server.accept()[0]
+        name = connection.recv(9); close_without_a_packet(connection); open(name + b'.got', 'w').close()
+else:
+    for name in ('first', 'second'):
+        until(name)
+        client = socket.create_connection(('n1', 4000), source_address=('', 5000))
+        client.sendall(name.encode()); until(name + '.got'); close_without_a_packet(client)
+        open(name + '.done', 'w').close()
+time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize(
+    "moves",
+    ["n3>n4", pytest.param("n2>n5 n3>n4 n5>n2", marks=pytest.mark.slow)],
+    ids=["the client stays", "the client returns"],
+)
+def test_a_new_connection_does_not_follow_the_tracked_one_that_had_its_port(engine, make_lab, moves):
+    """The client's node misses the end of a connection, as it does when a pause drops the last packets."""
+    run(engine, make_lab(nodes=5, nics=1), sys.executable, "-c", SAME_PORT)
+    eventually("the server listens", (engine.folder / "listens").exists)
+    for name, moves_before in (("first", "n1>n3"), ("second", moves)):
+        for move in moves_before.split():
+            done = migrate(engine, *move.split(">"))
+            assert done.code == 0, done.out
+        (engine.folder / name).touch()
+        eventually(f"the {name} connection has reached the server", (engine.folder / f"{name}.done").exists)
+
+
 QUEUED = """
 import os, socket, time
 def until(name):

@@ -5,6 +5,9 @@ import sys
 
 import pytest
 
+from cw_snapshot.snapshot.network.translation import reserved_ports
+from cw_snapshot.snapshot.network.translation.route_records import Redirect
+
 pytestmark = pytest.mark.root
 
 PROGRAM = """
@@ -54,3 +57,11 @@ def test_ports_stay_reserved_until_their_table_is_known_to_be_gone(read_only):
         "40001,50000",
         "False",
     ]
+
+
+def test_ports_that_can_not_be_reserved_are_named(monkeypatch, tmp_path):
+    monkeypatch.setattr(reserved_ports, "RECORDS_FOLDER", tmp_path)
+    monkeypatch.setattr(reserved_ports, "_SETTING", tmp_path / "missing")
+    redirects = [Redirect("tcp", "10.0.0.1", port, "10.0.0.2") for port in (40000, 40001)]
+    with pytest.raises(reserved_ports.NotReservedError, match="Add 40000-40001 to this node's"):
+        reserved_ports.reserve("table", redirects, ["10.0.0.1"])

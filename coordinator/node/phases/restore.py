@@ -316,7 +316,10 @@ class RestoreParticipant(Participant):
             except remembered.UnavailableError as error:
                 node.notes.append(remembered.limits_note(error))
         old_addresses.reset(self._table, targets, all_tcp=all_tcp)
-        reserved_ports.reserve(self._table, old_addresses.single_ports(targets), here)
+        try:
+            reserved_ports.reserve(self._table, old_addresses.single_ports(targets), here)
+        except reserved_ports.NotReservedError as error:
+            node.notes.append(str(error))
 
     def _network(self) -> AbstractContextManager[None]:
         return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()

@@ -12,28 +12,31 @@ from __future__ import annotations
 
 import fcntl
 import json
-import logging
 import os
 import subprocess
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.native import tool
 from cw_snapshot.snapshot.network.translation.route_records import RECORDS_FOLDER, Redirect
-
-_log = logging.getLogger(__name__)
 
 _SETTING = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 """It belongs to the network namespace of the thread that opens it."""
 
 
+class NotReservedError(Exception):
+    """Redirected ports could not be reserved. The text says what that risks, why, and what to do."""
+
+
 def reserve(table: str, redirects: Iterable[Redirect], here: Collection[str]) -> None:
     """Reserve the ports of this node that an nftables table redirects, instead of those that were reserved
-    for that table before. Call it once the table is installed. Logs a failure.
+    for that table before. Call it once the table is installed.
 
     :param here: this node's addresses.
+    :raises NotReservedError: the kernel may still give one of these ports to a new socket.
     """
     ports = {redirect.port for redirect in redirects if redirect.port and redirect.address in here}
     # Most jobs never return to a node, and this runs in a migration's pause.
@@ -44,7 +47,12 @@ def reserve(table: str, redirects: Iterable[Redirect], here: Collection[str]) ->
             by_table, added = _read()
             _change(by_table | {table: sorted(ports)}, added)
     except OSError as error:
-        _log.warning("warning: a new listener may get a redirected port, and not be reached: %s", error)
+        # Without ports, the failure only leaves earlier ones reserved.
+        if ports:
+            raise NotReservedError(
+                f"a new listener, such as NCCL's after a take, may get a port that leads to another node: "
+                f"{error}. Add {_format(ports).strip()} to this node's net.ipv4.ip_local_reserved_ports"
+            ) from error
 
 
 def release_unused() -> None:
@@ -67,7 +75,7 @@ def _change(by_table: dict[str, list[int]], added: set[int]) -> None:
     """
     needed = {table: ports for table, ports in by_table.items() if ports}
     wanted = {port for ports in needed.values() for port in ports}
-    reserved = _parse(_SETTING.read_text())
+    reserved = set(parse_id_list(_SETTING.read_text()))
     of_others = reserved - added
     if wanted | of_others != reserved:
         # If we are killed after the next two lines, the record must name every port that we have added.
@@ -110,17 +118,8 @@ def _store(tables: dict[str, list[int]], added: Iterable[int]) -> None:
     draft.replace(path)
 
 
-def _parse(listed: str) -> set[int]:
-    """Return the ports of a list such as `8080,9100-9102`."""
-    ports: set[int] = set()
-    for part in listed.replace(",", " ").split():
-        first, _, last = part.partition("-")
-        ports.update(range(int(first), int(last or first) + 1))
-    return ports
-
-
 def _format(ports: Iterable[int]) -> str:
-    """Return the list that :func:`_parse` reads. It has ranges, since the kernel reads a page at a time."""
+    """Return a list such as `8080-8080,9100-9102`. It has ranges, since the kernel reads a page at a time."""
     ranges: list[list[int]] = []
     for port in sorted(ports):
         if ranges and ranges[-1][1] == port - 1:

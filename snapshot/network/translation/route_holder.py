@@ -87,7 +87,6 @@ class RouteHolder:
             self._send(f"delete table inet {self._owned}\n")
         if not self._send(plain := route_rules.rules(self.table, record)):
             nft.apply(plain)
-        reserved_ports.reserve(self.table, (*record.redirects, *record.aliases), record.here)
 
     def repair(self, record: RouteRecord) -> None:
         """Restart cw-routes, the process that owns one of the tree's two equal nftables tables, if it was
@@ -104,5 +103,6 @@ class RouteHolder:
         and delete the folder that records them.
         """
         self.install(RouteRecord())
+        reserved_ports.release_unused()
         self._send("")
         shutil.rmtree(self._folder, ignore_errors=True)

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.process.attributes.records import CpuAllocation
 
 _SYSTEM = Path("/sys/devices/system")
-
-
-def parse_id_list(text: str) -> tuple[int, ...]:
-    """Parse a list of CPUs or NUMA nodes such as `0-3,8` (cpuset(7))."""
-    spans = re.findall(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", text)
-    return tuple(sorted({n for first, last in spans for n in range(int(first), int(last or first) + 1)}))
 
 
 def _read_id_list(path: Path) -> tuple[int, ...]:

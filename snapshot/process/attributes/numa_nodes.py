@@ -14,8 +14,8 @@ import numpy as np
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.process.attributes.allocations import parse_id_list
 
 NODES = Path("/sys/devices/system/node")
 _SAMPLES = 127

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.process.attributes.allocations import parse_id_list
+from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.process.attributes.records import MAX_NUMA_NODES, NumaPolicy
 
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")

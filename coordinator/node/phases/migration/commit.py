@@ -196,7 +196,7 @@ class PreparedState:
             self.tree.discard(spare_init=bool(self._standby))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()
-        else:
+        if self._role is not MigrationRole.SOURCE:
             self._routes.complete()
         if job := self.record.container.get("job"):
             self._keep_record(ClusterJob(**job))
