@@ -119,36 +119,6 @@ def cordoned(cluster: Kubernetes) -> list[str]:
     return cluster.kubectl("get", "nodes", selector, "-o", "jsonpath={.items[*].metadata.name}").split()
 
 
-def test_a_cordon_and_a_sick_gpu_move_one_pod_each(cluster: Kubernetes, tenant: NewTenant) -> None:
-    team = tenant("healing")
-    job = Training(team, "healing-job.yaml")
-    spare = (
-        (DEPLOY / "examples/spare.yaml").read_text().replace("namespace: training", f"namespace: {team.name}")
-    )
-    cluster.apply(*yaml.safe_load_all(spare))
-    team.kubectl("rollout", "status", "deployment/spare", "--timeout=120s")
-
-    cluster.kubectl("cordon", job.nodes[1])
-    moved = until("rank 1 has moved", lambda: len(events := job.events("Migrated")) == 2 and events)
-    job.assert_untouched(0)
-    second = team.training(2)[1]
-    assert node_of(second) == job.free
-    assert moved.keys() == {name_of(job.first[1]), name_of(second)}
-    assert f"to pod {name_of(second)} on {job.free}" in team.kubectl("describe", "pod", name_of(second))
-    assert "spare" in team.kubectl("get", "events", "--field-selector=reason=Preempted")
-    assert cordoned(cluster) == [job.nodes[1]]
-
-    cluster.kubectl("uncordon", job.nodes[1])
-    pids = cluster.pids(second, "train")
-    (sensors(cluster, job.nodes[0]) / "xid").write_text("63")
-    until("rank 0 has moved", lambda: len(job.events("Migrated")) == 4)
-    pods = job.settled()
-    assert [node_of(pod) for pod in pods] == [job.nodes[1], job.free]
-    assert cluster.pids(pods[1], "train") == pids
-    assert cordoned(cluster) == [job.nodes[0]], "drain_source"
-    job.finish_without_a_failure()
-
-
 def test_what_cannot_move_is_refused_untouched(cluster: Kubernetes, tenant: NewTenant) -> None:
     team = tenant("refused")
     job = Training(team, "jobset.yaml")
@@ -296,3 +266,34 @@ def test_the_survivor_of_a_dead_node_is_rolled_back_in_its_pod(
     }
     cluster.kubectl("wait", "--for=condition=Ready", f"node/{dead}", "--timeout=240s")
     wait_for_agents(cluster)
+
+
+# This test comes last: the node with the Xid counts as sick for ten minutes, and a later job would leave it.
+def test_a_cordon_and_a_sick_gpu_move_one_pod_each(cluster: Kubernetes, tenant: NewTenant) -> None:
+    team = tenant("healing")
+    job = Training(team, "healing-job.yaml")
+    spare = (
+        (DEPLOY / "examples/spare.yaml").read_text().replace("namespace: training", f"namespace: {team.name}")
+    )
+    cluster.apply(*yaml.safe_load_all(spare))
+    team.kubectl("rollout", "status", "deployment/spare", "--timeout=120s")
+
+    cluster.kubectl("cordon", job.nodes[1])
+    moved = until("rank 1 has moved", lambda: len(events := job.events("Migrated")) == 2 and events)
+    job.assert_untouched(0)
+    second = team.training(2)[1]
+    assert node_of(second) == job.free
+    assert moved.keys() == {name_of(job.first[1]), name_of(second)}
+    assert f"to pod {name_of(second)} on {job.free}" in team.kubectl("describe", "pod", name_of(second))
+    assert "spare" in team.kubectl("get", "events", "--field-selector=reason=Preempted")
+    assert cordoned(cluster) == [job.nodes[1]]
+
+    cluster.kubectl("uncordon", job.nodes[1])
+    pids = cluster.pids(second, "train")
+    (sensors(cluster, job.nodes[0]) / "xid").write_text("63")
+    until("rank 0 has moved", lambda: len(job.events("Migrated")) == 4)
+    pods = job.settled()
+    assert [node_of(pod) for pod in pods] == [job.nodes[1], job.free]
+    assert cluster.pids(pods[1], "train") == pids
+    assert cordoned(cluster) == [job.nodes[0]], "drain_source"
+    job.finish_without_a_failure()
