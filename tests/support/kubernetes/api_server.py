@@ -37,7 +37,7 @@ class ApiServer:
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         status, answer = self.admin.call(method, path, body, _LIMIT)
-        assert status < 300, answer
+        assert status < 300, str(answer)  # pytest would shorten a dict
         return answer
 
     def apply(self, manifests: str) -> None:
