@@ -15,7 +15,8 @@ from cw_snapshot.snapshot.kernel import procfs
 from tests.support.build import compile_c
 from tests.support.engine import Engine, eventually
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
+# Alone, because a take and its restore need most of a small machine's memory.
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800)]
 
 GIB = 12
 LIMIT = 1 << 30
