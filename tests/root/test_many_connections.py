@@ -21,8 +21,12 @@ def goes_on(engine: Engine) -> None:
     eventually("two more rounds", lambda: rounds() >= before + 2)
 
 
+# Beside other tests, so many connections need more than the default limit of a pause.
+MANY = pytest.param(16000, marks=[pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)])
+
+
 @pytest.mark.every_criu
-@pytest.mark.parametrize("count", [1200, pytest.param(16000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [1200, MANY])
 def test_taken_and_restored_with_their_unread_bytes(engine: Engine, count: int) -> None:
     """libnftables aborts at descriptor 1024, and criu holds one for each socket."""
     engine.job("many", [*JOB, str(count)])

@@ -56,6 +56,7 @@ def test_a_job_that_would_lose_its_plugin_is_refused(job: NcclJob) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @real_nccl.needed
 def test_twenty_communicators_go_down_in_the_time_of_two(job: NcclJob) -> None:
     """One by one they take 3 s or more."""
