@@ -22,7 +22,7 @@ def goes_on(engine: Engine) -> None:
 
 
 # Beside other tests, so many connections need more than the default limit of a pause.
-MANY = pytest.param(16000, marks=[pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)])
+MANY = pytest.param(16000, marks=[pytest.mark.slow, pytest.mark.alone])
 
 
 @pytest.mark.every_criu

@@ -119,7 +119,7 @@ def assert_as_documented(found: list[Return], times: int) -> None:
     assert too_early == []
 
 
-@pytest.mark.parametrize("takes", [4, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("takes", [4, pytest.param(100, marks=pytest.mark.slow)])
 def test_calls(engine: Engine, built: dict[str, Path], takes: int) -> None:
     listed = subprocess.run([built["blocked"], "list"], capture_output=True, text=True, check=True)
     assert sorted(documented()) == sorted(listed.stdout.split())
