@@ -71,7 +71,8 @@ class Training(Cluster):
         options = ("--out", out, "--steps", losses[0]["final"])
         command = [*self.python("reference-calls"), *self.program, *options]
         engine.job("reference", command, "--nodes", "n1", "--nproc-per-node", str(self.world))
-        assert engine.run("wait", "reference").code == 0, self.logs()
+        # After fifty takes there are more steps to repeat than fit into the time limit of `Engine.run`.
+        assert engine.start("wait", "reference").wait() == 0, self.logs()
 
         expected = traces(engine.folder / "reference-calls")
         for rank in range(self.world):
