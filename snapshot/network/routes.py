@@ -190,7 +190,7 @@ class TreeRoutes:
             conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
             record = route_records.read(folder)
             if record.redirects:
-                conntrack.forget(_misleading(conntrack.flows(socket.IPPROTO_TCP), record))
+                conntrack.forget_by_replies(_misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record))
 
     def cancel(self) -> None:
         """After an aborted migration, stop dropping packets on the tree's connections, and undo
@@ -210,24 +210,24 @@ def _targets(routes: RouteChanges) -> dict[str, str]:
     return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
 
 
-def _misleading(
+def _misleading_replies(
     tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]], record: RouteRecord
 ) -> list[conntrack.Endpoints]:
-    """Return this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
-    redirected to now.
+    """Find this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
+    redirected to now, and return the ends of their replies.
 
     :param tracked: the ends of each connection before NAT, and those of its replies.
     """
     leads_to = {(each.address, each.port): each.to for each in record.redirects if each.kind == "tcp"}
     found = {}
-    for ends, (replies_from, *_) in tracked:
+    for ends, reply in tracked:
         flow = Flow("tcp", str(ends[0]), ends[1], str(ends[2]), ends[3])
         right = leads_to.get((flow.remote, flow.remote_port))
-        if flow.local in record.here and right not in (None, str(replies_from)):
-            found[flow] = ends
+        if flow.local in record.here and right not in (None, str(reply[0])):
+            found[flow] = reply
     # An open connection may be another job's, and would break without its entry.
     still_open = socket_peers.flows() if found else set()
-    return [ends for flow, ends in found.items() if flow not in still_open]
+    return [reply for flow, reply in found.items() if flow not in still_open]
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:

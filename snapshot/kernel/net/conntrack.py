@@ -80,6 +80,18 @@ def forget(connections: Iterable[Endpoints]) -> None:
         _exchange(_DELETE, socket.IPPROTO_TCP, reverse(ends))
 
 
+def forget_by_replies(replies: Iterable[Endpoints]) -> None:
+    """Delete the tracking entries of the TCP connections whose replies have these ends.
+
+    Unlike :func:`forget`, this spares a newer connection that has the same ports but leads elsewhere. So it
+    is safe while the job runs.
+
+    :raises ConntrackError: one is still tracked.
+    """
+    for ends in replies:
+        _exchange(_DELETE, socket.IPPROTO_TCP, ends)
+
+
 def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoints]) -> None:
     """Delete the tracking entries of those `connections` that, after NAT, go to one of `addresses`.
 
