@@ -194,6 +194,10 @@ def test_a_rank_is_killed(job: NcclJob, phase: str) -> None:
     victim = job.rank(1)
     done = strike(job, f"pid={victim}", "before", phase)
     assert done.code in (4, 10) and "runs on" not in done.out, done
+    if phase == "cut":
+        # The take has changed nothing yet. Over shared memory NCCL waits for a dead rank, as without us.
+        assert "a rank that has exited, stop the job" in done.out, done
+        job.engine.run("stop", "nccl")
     job.is_gone()
     job.restore()
 
