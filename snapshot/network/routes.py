@@ -184,7 +184,8 @@ class TreeRoutes:
         migration turns tracking on again, and NAT would resolve the clash by changing that live connection's
         port.
         """
-        with self._entered() as folder, suppress(conntrack.ConntrackError):  # only a rare one is at stake
+        # A failure puts only a rare connection at risk, and the migration has succeeded.
+        with self._entered() as folder, suppress(conntrack.ConntrackError, OSError):
             if not folder:
                 return
             conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
@@ -226,8 +227,15 @@ def _misleading_replies(
         if flow.local in record.here and right not in (None, str(reply[0])):
             found[flow] = reply
     # An open connection may be another job's, and would break without its entry.
-    still_open = socket_peers.flows() if found else set()
-    return [reply for flow, reply in found.items() if flow not in still_open]
+    return [found[flow] for flow in _closed(found)]
+
+
+def _closed(flows: Iterable[Flow]) -> set[Flow]:
+    """Return those of the flows that no socket of our network namespace has."""
+    closed = set(flows)
+    for _ in range(3):  # a listing may skip a socket when others come and go
+        closed = closed and closed - socket_peers.flows()
+    return closed
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
@@ -381,9 +389,7 @@ def _maintain_one(folder: Path) -> None:
             holder.repair(record)
         return
     holder.repair(record)
-    closed = {flow for flow, _ in record.flows}
-    for _ in range(3):  # a listing may skip a socket when others come and go
-        closed = closed and closed - socket_peers.flows()
+    closed = _closed(flow for flow, _ in record.flows)
     # A tree that runs has no migration to wait for: its guard resumed it.
     needed = replace(record, flows=tuple(each for each in record.flows if each[0] not in closed), fenced=())
     if needed != record:

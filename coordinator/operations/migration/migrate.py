@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.operations.migration.plan import (
     TREE_FIELDS,
     MigrationReport,
     MigrationRequest,
+    merge_notes,
 )
 from cw_snapshot.coordinator.operations.migration.ranks import UnconfirmedRanks, await_ranks
 from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
@@ -492,7 +493,7 @@ class _Migration:
             for participant, f in found
             if f.code != TCP_OUTSIDE  # a tree alone can't tell; rerouting can
         ]
-        report.notes = [f"{name}: {note}" for name, result in results for note in result.get("notes", [])]
+        report.notes = merge_notes((name, note) for name, one in results for note in one.get("notes", []))
         report.notes += self._unchecked
         last = migration_messages.UP if self._request.gpu else migration_messages.GO
         if len(resumed := done.results(last)) == len(self._nodes):

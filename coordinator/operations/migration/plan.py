@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
@@ -152,3 +152,18 @@ class MigrationReport:
             "retries": self.retries,
             "notes": self.notes,
         }
+
+
+def merge_notes(notes: Iterable[tuple[str, str]]) -> list[str]:
+    """Return one line for each different note, since all nodes of a large job may have the same.
+
+    :param notes: pairs of a participant's name and a note.
+    """
+    senders: dict[str, list[str]] = {}
+    for participant, note in notes:
+        senders.setdefault(note, []).append(participant)
+    lines = []
+    for note, (first, *others) in senders.items():
+        who = f"{first} and {len(others)} more" if others else first
+        lines.append(f"{who}: {note}")
+    return lines

@@ -196,14 +196,15 @@ class PreparedState:
             self.tree.discard(spare_init=bool(self._standby))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()
-        if self._role is not MigrationRole.SOURCE:
-            self._routes.complete()
         if job := self.record.container.get("job"):
             self._keep_record(ClusterJob(**job))
         self._path.unlink(missing_ok=True)
         if self._role is MigrationRole.DESTINATION:
             with suppress(CwError):
                 start_watcher(self._store, self._store.running(self.record.job), gpu=bool(self.record.gpu))
+        # Last, since a large table takes seconds, and the agent kills a slow worker while its file exists.
+        if self._role is not MigrationRole.SOURCE:
+            self._routes.complete()
 
     def _keep_record(self, job: ClusterJob) -> None:
         """Keep the record of a job in containers on the node of its tree 0, whose standby needs it."""
