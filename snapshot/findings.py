@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
+from cw_snapshot._text import first_lines
 from cw_snapshot.legacy.finding_texts import is_idle_connection
 
 NOT_RESTORABLE = "not-restorable"
@@ -111,5 +112,5 @@ def merge_similar(findings: Iterable[Finding]) -> list[Finding]:
 def _join_evidence(evidence: Sequence[str]) -> str:
     shown = [one for one in dict.fromkeys(evidence) if one]
     if len(shown) > _MAX_EVIDENCE + 1:
-        shown = [*shown[:_MAX_EVIDENCE], f"and {len(shown) - _MAX_EVIDENCE} more"]
+        shown = first_lines(shown, _MAX_EVIDENCE)
     return "; ".join(shown)

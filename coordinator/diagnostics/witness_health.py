@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from cw_snapshot._text import first_names
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
 from cw_snapshot.coordinator.protocol.lease_rules import majority
@@ -39,8 +40,7 @@ class WitnessHealth:
         """Return what these jobs are in danger of and what to do, or "" if another witness may die."""
         if self.margin > 0 or not self.silent:
             return ""
-        more = f" and {len(jobs) - _NAMED_JOBS} more" if len(jobs) > _NAMED_JOBS else ""
-        named = f"{'job' if len(jobs) == 1 else 'jobs'} {', '.join(jobs[:_NAMED_JOBS])}{more}"
+        named = f"{'job' if len(jobs) == 1 else 'jobs'} {first_names(jobs, _NAMED_JOBS)}"
         fix = f"Bring back the agent on {' or '.join(self.silent)}"
         if self.margin < 0:
             return f"{self}: the lease of {named} is not renewed, and will end it. {fix} at once."

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from cw_snapshot._text import first_names
 from cw_snapshot.errors import CwError, ExitCode
 
 _NAMED_NODES = 8
@@ -33,11 +34,7 @@ def reasons_by_node(reasons: Mapping[str, str]) -> list[str]:
     for node, reason in reasons.items():
         if reason:
             nodes.setdefault(reason, []).append(node)
-    return [
-        f"{', '.join(own[:_NAMED_NODES])}"
-        f"{f' and {len(own) - _NAMED_NODES} more' if own[_NAMED_NODES:] else ''}: {reason}"
-        for reason, own in nodes.items()
-    ]
+    return [f"{first_names(own, _NAMED_NODES)}: {reason}" for reason, own in nodes.items()]
 
 
 @dataclass(frozen=True, slots=True)

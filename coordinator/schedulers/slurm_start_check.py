@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from cw_snapshot._text import first_names
 from cw_snapshot.coordinator.schedulers import slurm_client as client
 from cw_snapshot.snapshot.findings import Finding, Severity
 
@@ -32,7 +33,6 @@ def findings(number: str, nodes: Sequence[str]) -> list[Finding]:
 def _gaps(number: str, nodes: Sequence[str]) -> Iterator[str]:
     found = client.job(f"--jobs={number}")
     if outside := sorted(set(nodes) - set(client.nodes_of(found))):
-        more = f" and {len(outside) - _NAMED} more" if len(outside) > _NAMED else ""
-        yield f"Slurm job {number} does not have {', '.join(outside[:_NAMED])}{more}"
+        yield f"Slurm job {number} does not have {first_names(outside, _NAMED)}"
     if not found.exclusive and found.cpus < (total := client.cpus_of(found)):
         yield f"Slurm job {number} has {found.cpus} of the {total} CPUs of its nodes"

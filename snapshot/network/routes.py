@@ -64,7 +64,7 @@ class TreeRoutes:
         """
         self._remembered: TreeAddresses | None = None
         self.notes: list[str] = []
-        """What the tree lacks after :meth:`switch`, for the migration's report."""
+        """What the tree lacks after :meth:`switch` and :meth:`complete`, for the migration's report."""
 
     def prepare(self) -> None:
         """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
@@ -184,14 +184,20 @@ class TreeRoutes:
         migration turns tracking on again, and NAT would resolve the clash by changing that live connection's
         port.
         """
-        # A failure puts only a rare connection at risk, and the migration has succeeded.
-        with self._entered() as folder, suppress(conntrack.ConntrackError, OSError):
-            if not folder:
-                return
-            conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
-            record = route_records.read(folder)
-            if record.redirects:
-                conntrack.forget_by_replies(_misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record))
+        try:
+            with self._entered() as folder:
+                if folder:
+                    self._forget_stale_entries(route_records.read(folder))
+        except (conntrack.ConntrackError, OSError) as error:
+            # Only a rare connection is at risk, and the migration has succeeded.
+            self._note(
+                f"conntrack's old entries could not be deleted, so a new connection may be refused: {error}"
+            )
+
+    def _forget_stale_entries(self, record: RouteRecord) -> None:
+        conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
+        if record.redirects:
+            conntrack.forget_by_replies(_misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record))
 
     def cancel(self) -> None:
         """After an aborted migration, stop dropping packets on the tree's connections, and undo

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from cw_snapshot._text import first_lines
 from cw_snapshot.coordinator.diagnostics.cluster_checks import error_reason, summarize
 from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricLink, NetworkVerdict
 from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestReport
@@ -93,7 +94,7 @@ def _nics(nics: Sequence[NicUnderTest]) -> str:
 
 
 def _listed(texts: Sequence[str], separator: str = ", ") -> str:
-    return separator.join([*texts[:_SHOWN], *[f"and {len(texts) - _SHOWN} more"] * (len(texts) > _SHOWN)])
+    return separator.join(first_lines(texts, _SHOWN))
 
 
 def _links(links: Sequence[FabricLink]) -> str:

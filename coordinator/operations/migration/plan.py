@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args
 
 from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 
@@ -162,8 +163,4 @@ def merge_notes(notes: Iterable[tuple[str, str]]) -> list[str]:
     senders: dict[str, list[str]] = {}
     for participant, note in notes:
         senders.setdefault(note, []).append(participant)
-    lines = []
-    for note, (first, *others) in senders.items():
-        who = f"{first} and {len(others)} more" if others else first
-        lines.append(f"{who}: {note}")
-    return lines
+    return [f"{compress(participants)}: {note}" for note, participants in senders.items()]

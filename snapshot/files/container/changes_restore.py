@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, BinaryIO
 
+from cw_snapshot._text import first_lines
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
 from cw_snapshot.snapshot.files.container.changes_format import (
@@ -293,8 +294,7 @@ def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
 
 def _refuse(lines: list[str]) -> None:
     if lines:
-        more = [f"and {len(lines) - _MAX_LISTED} more"] if lines[_MAX_LISTED:] else []
-        raise ContainerUnfitError(evidence=sorted(lines)[:_MAX_LISTED] + more)
+        raise ContainerUnfitError(evidence=first_lines(sorted(lines), _MAX_LISTED))
 
 
 @contextmanager

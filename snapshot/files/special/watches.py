@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot._system.libc import LIBC
+from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -226,8 +227,7 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
         images.store(folder / "files.img", entries)
     if not paths:
         return []
-    more = f" and {len(paths) - 1} more" if paths[1:] else ""
-    return [f"the job watched {paths[0]}{more}, now gone: inotify reports that to it as a deletion"]
+    return [f"the job watched {first_names(paths, 1)}, now gone: inotify reports that to it as a deletion"]
 
 
 def substitutes(folder: Path, root: Root) -> list[Path]:

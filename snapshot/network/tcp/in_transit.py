@@ -11,6 +11,7 @@ from pathlib import Path
 from socket import IPPROTO_TCP
 from typing import Any, NamedTuple, TypedDict
 
+from cw_snapshot._text import first_lines
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel.net import tcp_diag
@@ -145,4 +146,4 @@ def refuse(unheld: Iterable[InTransitEnd]) -> None:
 
 def evidence_lines(unheld: Sequence[InTransitEnd], most: int = 5) -> list[str]:
     """Describe up to `most` connection ends, one a line, for an error's evidence."""
-    return [*map(str, unheld[:most]), *([f"and {len(unheld) - most} more"] if unheld[most:] else [])]
+    return first_lines([str(end) for end in unheld], most)

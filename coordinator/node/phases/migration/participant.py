@@ -291,9 +291,9 @@ class MigrationParticipant(Participant):
 
     def _complete(self) -> MigrationCompleteResult:
         result = self._summary()
+        self._prepared.complete()
         if self._routes is not None:
             result["notes"] = [*result.get("notes", []), *self._routes.notes]
-        self._prepared.complete()
         self._end()
         return result
 

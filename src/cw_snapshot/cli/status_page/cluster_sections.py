@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
+from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
@@ -24,7 +25,7 @@ def first_few(rows: Sequence[Html], count: int = _AT_ONCE) -> list[Html]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_AT_ONCE]) + (f" and {len(names) - _AT_ONCE:,} more" * (len(names) > _AT_ONCE))
+    return first_names(names, _AT_ONCE)
 
 
 def outages(found: StatusOverview) -> Iterator[Html]:

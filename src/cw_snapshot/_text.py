@@ -1,0 +1,19 @@
+"""Lists in messages. A job may have thousands of nodes or files, and a message names only the first."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def first_lines(lines: Sequence[str], most: int) -> list[str]:
+    """Return up to `most` lines, followed by a line "and N more" if some are left out."""
+    left_out = len(lines) - most
+    if left_out <= 0:
+        return list(lines)
+    return [*lines[:most], f"and {left_out:,} more"]
+
+
+def first_names(names: Sequence[str], most: int) -> str:
+    """Return up to `most` names as a phrase, such as "a, b and 7 more"."""
+    shown = first_lines(names, most)
+    return " ".join([", ".join(shown[:most]), *shown[most:]])
