@@ -12,7 +12,7 @@ from typing import Any
 from cw_snapshot.lab import namespaces
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.kernel import procfs
-from tests.support.engine import Engine, eventually, losses
+from tests.support.engine import Engine, alive, eventually, losses
 
 _ROOT = Path(__file__).parents[3]
 Program = tuple[str | Path, ...]
@@ -100,10 +100,12 @@ class Cluster:
     def kill(self) -> None:
         """Everything of the job at once, on all nodes."""
         nodes = [node.namespace for node in self.lab.plan.members]
-        for pid, comm in namespaces.processes(nodes).items():
-            if comm == "cw-init":
-                os.kill(pid, signal.SIGKILL)
+        inits = [pid for pid, comm in namespaces.processes(nodes).items() if comm == "cw-init"]
+        for pid in inits:
+            os.kill(pid, signal.SIGKILL)
         eventually("it is gone", lambda: "python" not in self.jobs().values(), 20)
+        # A process leaves its network namespace before it has ended, and the job runs until its init has.
+        eventually("its inits have ended", lambda: not any(map(alive, inits)), 20)
 
     def jobs(self) -> dict[int, str]:
         """Processes on the nodes but the agents and their spawners."""
