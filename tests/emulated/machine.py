@@ -112,7 +112,7 @@ def run(
         *("-append", f"console={console} quiet panic=-1 mitigations=off nokaslr cryptomgr.notests"),
         *("-drive", "file=disk,format=raw,if=virtio,cache=unsafe"),
     ]
-    with tempfile.TemporaryDirectory() as work, log.open("wb") as text:
+    with tempfile.TemporaryDirectory(dir=log.parent) as work, log.open("wb") as text:
         _make_disk(Path(work), programs(kernel.arch, ["busybox-static", *packages]), files or {}, script)
         _make_initrd(Path(work), kernel.modules([*_DISK_MODULES, *modules]))
         subprocess.run(command, cwd=work, stdin=subprocess.DEVNULL, stdout=text, stderr=text, check=False)

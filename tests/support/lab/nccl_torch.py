@@ -34,6 +34,8 @@ def traces(folder: Path) -> dict[str, list[str]]:
 class Training(Cluster):
     variables: dict[str, str]
     torchrun = False
+    reference_nodes = "n1"
+    """As many as the job has: NCCL orders the sends and receives of a group by the ranks' nodes."""
 
     def python(self, trace: str) -> tuple[str, ...]:
         """`env`, because only the job may see these libraries."""
@@ -45,6 +47,7 @@ class Training(Cluster):
     def disturb(self, places: tuple[str, ...], world: int, takes: int, restore_every: int) -> None:
         chance, place = random.Random(takes * world), itertools.cycle(places)  # noqa: S311
         per_node = str(world // len(places[0].split(",")))
+        self.reference_nodes = places[0]
         launcher, ranks = self.python("calls"), ("--nproc-per-node", per_node)
         if self.torchrun:
             launcher, ranks = (*launcher, "-m", "torch.distributed.run", *ranks), ()
@@ -70,7 +73,8 @@ class Training(Cluster):
         out = engine.folder / "reference"
         options = ("--out", out, "--steps", losses[0]["final"])
         command = [*self.python("reference-calls"), *self.program, *options]
-        engine.job("reference", command, "--nodes", "n1", "--nproc-per-node", str(self.world))
+        per_node = self.world // len(self.reference_nodes.split(","))
+        engine.job("reference", command, "--nodes", self.reference_nodes, "--nproc-per-node", str(per_node))
         # After fifty takes there are more steps to repeat than fit into the time limit of `Engine.run`.
         assert engine.start("wait", "reference").wait() == 0, self.logs()
 
