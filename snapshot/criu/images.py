@@ -92,7 +92,7 @@ def load_restore_messages() -> None:
     pause.
     """
     load_messages()
-    for module in ("core", "file_lock", "fs", "ghost_file", "inventory"):
+    for module in ("core", "file_lock", "fs", "ghost_file", "inventory", "tcp_stream"):
         message(module, f"{module}_entry")
 
 
@@ -151,6 +151,15 @@ def head(path: Path, module: str, name: str) -> Any:
         return message(module, name).FromString(payload)
     except Exception as error:  # as in load()
         raise ImageDamagedError(path=path, why=str(error)) from error
+
+
+def replace_head(path: Path, entry: Any) -> None:
+    """Replace the first protobuf entry of a criu image file, and keep the bytes that follow that entry."""
+    data = _read(path)
+    begin = _header_size(data, path)
+    end = begin + _U32.size + len(next(_payloads(data, path)))
+    payload = entry.SerializeToString()
+    path.write_bytes(data[:begin] + _U32.pack(len(payload)) + payload + data[end:])
 
 
 def is_only_head(path: Path) -> bool:

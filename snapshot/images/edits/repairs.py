@@ -19,6 +19,7 @@ from cw_snapshot.snapshot.images.edits import daemon_caches
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
+from cw_snapshot.snapshot.network.tcp import windows
 from cw_snapshot.snapshot.network.unix import passed_descriptors
 from cw_snapshot.snapshot.network.unix import peer_images as unix_images
 
@@ -77,8 +78,9 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
 
 
 def before_export(folder: Path) -> None:
-    """Before a snapshot is exported for plain criu, correct what older versions of cw-snapshot stored wrongly
-    in its images. Correct images are left unchanged.
+    """Before a snapshot is exported for plain criu, correct what the kernel would refuse to restore, and what
+    older versions of cw-snapshot stored wrongly. Correct images are left unchanged.
     """
     for repair in _OF_OLDER_SNAPSHOTS:
         repair(folder)
+    windows.patch_images(folder)
