@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
     TakeAbortedError,
     restore_obstacles,
 )
+from cw_snapshot.coordinator.operations import terminals
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
@@ -186,6 +187,7 @@ def _take(
                 caches.drop_older()
         if phase is Phase.SHADOW:
             dumps = driver.result.results(take_messages.SKELETON)
+            terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu)
             for lost in executor.check_connections(dumps, force=request.force):
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
         executor.before_phase(phase)

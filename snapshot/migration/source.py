@@ -146,6 +146,7 @@ class MigrationSource:
         self._counting = threading.Lock()
         self.times = self._last.times
         self.connections = self._last.drain
+        self.unread_terminals = self._last.unread_terminals
         self.stats: dict[str, Any] = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
 
     @property

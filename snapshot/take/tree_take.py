@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import image_findings, needs
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource
+from cw_snapshot.snapshot.files.special import lost_state
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import repairs, skeleton
 from cw_snapshot.snapshot.images.metadata import describe
@@ -258,6 +259,10 @@ class TreeTake:
         self._tuning.read_cpus(self.tree)
         self._read_while_stopped()
         self.times.mark("read")
+
+    def unread_terminals(self) -> list[str]:
+        """After :meth:`skeleton`, return the terminals with unread bytes, which the dump lacks."""
+        return lost_state.unread_terminals(self._images)
 
     def _after_freeze(self) -> None:
         assert self._namespaces is not None

@@ -311,6 +311,48 @@ print(os.read(slave, 99), os.read(slave, 99))
 shown = os.fdopen(master, 'rb'); print(b''.join(shown.readline() for _ in range(3)))
 """
     start(engine, before, after)
-    (finding,) = (f for f in engine.take("job")["findings"] if f["code"] == "terminal-unread")
+    report = engine.take("job")
+    assert [attempt["code"] for attempt in report["retries"]] == ["terminal-in-use"], "it is tried once more"
+    (finding,) = (f for f in report["findings"] if f["code"] == "terminal-unread")
     assert finding["evidence"] == os.readlink(f"/proc/{engine.root('job')}/fd/4")
     assert rest(engine) == [r"b'a\n' b'bc\n'", r"b'out\r\na\r\nbc\r\n'"]
+
+
+SHRUNK_WINDOW = """
+import socket, struct
+REPAIR, WINDOW, OFF_WITHOUT_PROBE = 19, 29, -1
+listener = socket.create_server(("127.0.0.1", 0))
+ours = socket.create_connection(listener.getsockname())
+theirs = listener.accept()[0]
+theirs.send(b"unread")
+
+def set_window(change):
+    ours.setsockopt(socket.IPPROTO_TCP, REPAIR, 1)
+    try:
+        window = struct.unpack("5I", ours.getsockopt(socket.IPPROTO_TCP, WINDOW, 20))
+        ours.setsockopt(socket.IPPROTO_TCP, WINDOW, struct.pack("5I", *change(*window)))
+    finally:
+        ours.setsockopt(socket.IPPROTO_TCP, REPAIR, OFF_WITHOUT_PROBE)
+
+# Pretend that a segment far ahead has told the peer's window, and that our own window began as far back.
+# With the next keepalive the kernel counts our window from the present byte, so it ends before that segment.
+FAR = 2**28
+set_window(
+    lambda wl1, send, most, size, wup: ((wl1 + FAR) % 2**32, send, most, size + FAR, (wup - FAR) % 2**32)
+)
+ours.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+ours.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+try:
+    while True:
+        time.sleep(0.1)
+        set_window(lambda *window: window)
+except OSError:  # the kernel refuses its own state
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
+"""
+
+
+def test_a_connection_whose_window_has_shrunk_is_restored(engine: Engine) -> None:
+    start(engine, SHRUNK_WINDOW, "ours.send(b'more'); print(ours.recv(99), theirs.recv(99))")
+    engine.take("job", "--stop")
+    engine.restore("latest:job")
+    assert rest(engine) == ["b'unread' b'more'"]

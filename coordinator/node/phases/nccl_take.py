@@ -11,13 +11,12 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
+from cw_snapshot.coordinator.protocol.messages.take import DumpResult, PauseEndResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 
 
 class NcclTakeParticipant(GpuTakeParticipant):
@@ -64,7 +63,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._nccl.check_down()
         super()._hold()
 
-    def _skeleton(self) -> DumpedConnections:
+    def _skeleton(self) -> DumpResult:
         # A snapshot that lacks a rank could never be restored, yet it would be the latest.
         self._nccl.check_complete(self._tree_take.tree)
         return super()._skeleton()

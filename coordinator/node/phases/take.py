@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 )
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
+    DumpResult,
     PagesResult,
     PauseEndResult,
     PredictionJson,
@@ -57,7 +58,7 @@ from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTransitEnd
+from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
@@ -308,9 +309,9 @@ class TakeParticipant(Participant):
         self._tree_take.stop()
         self.stopped_since = self._tree_take.times.begin
 
-    def _skeleton(self) -> DumpedConnections:
+    def _skeleton(self) -> DumpResult:
         self._tree_take.skeleton()
-        return self._tree_take.drain.facts
+        return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
     def receive_input(self, data: ShadowInput) -> None:
         self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]

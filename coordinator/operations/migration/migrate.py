@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigrati
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
-from cw_snapshot.coordinator.operations import connections, failures
+from cw_snapshot.coordinator.operations import connections, failures, terminals
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.migration.commit import (
@@ -244,6 +244,7 @@ class _Migration:
         return node_requests
 
     def run(self, attempt: Attempt) -> None:
+        self._attempt = attempt
         attempt.conducted = self._done
         try:
             self._driver.run(self._before_phase)
@@ -427,7 +428,9 @@ class _Migration:
 
     def _before_rebuild(self) -> None:
         """Check the dumped connections, and give each tree its routes."""
-        ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
+        dumps = self._of_sources(migration_messages.SKELETON).values()
+        terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu)
+        ends = connections.reported_ends(dumps)
         # The plan has seen only the connections of its own moment.
         late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
         if late and not self._request.force:

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     LeaseJson,
     SocketJson,
 )
-from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
+from cw_snapshot.coordinator.protocol.messages.take import DumpResult
 from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
 
 
@@ -51,7 +51,7 @@ class SourcePlanResult(TypedDict):
     gpu_bytes: NotRequired[int]
 
 
-class SourceDumpResult(DumpedConnections):
+class SourceDumpResult(DumpResult):
     sockets: list[SocketJson]
     """The migrating tree's sockets when criu dumped it. Their remote addresses are those at which the peers
     really are, even if the job still knows them by addresses from before a migration or restore.

@@ -81,6 +81,11 @@ class ShadowInput(TypedDict, total=False):
     """
 
 
+class DumpResult(DumpedConnections, total=False):
+    unread_terminals: list[str]
+    """The tree's terminals that held unread bytes when criu dumped it. The dump lacks those bytes."""
+
+
 class ShadowResult(TypedDict):
     without_shadow: list[str]
     """Describes the processes whose pages had to be copied in the pause."""
@@ -167,7 +172,7 @@ type. A real take with GPUs also has a phase PLAN, whose key is `PREPARED`.
 """
 PREPARED = PhaseKey[PreparedResult](Phase.PLAN)
 OPEN = PhaseKey[PreflightResult](Phase.OPEN)
-SKELETON = PhaseKey[DumpedConnections](Phase.SKELETON)
+SKELETON = PhaseKey[DumpResult](Phase.SKELETON)
 SHADOW = PhaseKey[ShadowResult](Phase.SHADOW)
 GO = PhaseKey[PauseEndResult](Phase.GO)
 RELEASE = PhaseKey[PauseEndResult](Phase.RELEASE)

@@ -64,7 +64,13 @@ def findings_after_dump(folder: Path) -> list[Finding]:
     lost = [(code, entry.id) for entry in files for code in _losses(entry, events, datagrams)]
     holders = images.holders(folder) if lost else {}
     found = [_warning(code, holders.get(file, "")) for code, file in lost]
-    return found + [_warning("terminal-unread", name) for name in sorted(set(_TERMINALS.findall(log)))]
+    return found + [_warning("terminal-unread", name) for name in unread_terminals(folder)]
+
+
+def unread_terminals(folder: Path) -> list[str]:
+    """Return the terminals whose unread bytes are missing from criu's images in `folder`."""
+    log = (folder / "dump.log").read_text(errors="replace")
+    return sorted(set(_TERMINALS.findall(log)))
 
 
 def _warning(code: str, evidence: str) -> Finding:

@@ -140,7 +140,12 @@ class SourceParticipant(MigrationParticipant):
         return {"gpu_bytes": gpus.gpu_bytes, "gpu_pause": pause}
 
     def _dump(self) -> SourceDumpResult:
-        return {"sockets": self._tree.skeleton(), **self._tree.connections.facts}
+        sockets = self._tree.skeleton()
+        return {
+            "sockets": sockets,
+            **self._tree.connections.facts,
+            "unread_terminals": self._tree.unread_terminals(),
+        }
 
     def _fail_waits(self, error: Exception) -> None:
         self._stream.fail(error)

@@ -1,0 +1,40 @@
+"""Repeat a take or migration that has stopped the job while bytes were passing through one of its terminals.
+
+Those bytes can't be dumped, and a job that waits for them would hang after its restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cw_snapshot.coordinator.operations.retry import ATTEMPTS, Attempt
+from cw_snapshot.coordinator.protocol.messages.take import DumpResult
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame, Retry
+
+
+class TerminalInUseError(CwError):
+    """A terminal of the job held bytes that the job had not read yet; the job keeps running.
+
+    Fix: run the command again.
+    """
+
+    code = "terminal-in-use"
+    exit_code = ExitCode.ABORTED
+    retry = Retry.AT_ONCE
+    blames = Blame.JOB
+
+
+def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool) -> None:
+    """Raise :class:`TerminalInUseError` if a dump lacks a terminal's bytes, and a new attempt may help.
+
+    Otherwise the operation goes on, and warns. Bytes that are unread in two attempts are probably never
+    read, like keys that somebody has typed into a training's window. A second pause of GPUs costs too much
+    for the same guess.
+    """
+    terminals = [terminal for dump in dumps for terminal in dump.get("unread_terminals", ())]
+    repeated = any(earlier["code"] == TerminalInUseError.code for earlier in attempt.earlier)
+    is_last = len(attempt.earlier) + 1 == ATTEMPTS
+    may_repeat = not (gpu or repeated or is_last)
+    if terminals and may_repeat:
+        raise TerminalInUseError(evidence=terminals)
