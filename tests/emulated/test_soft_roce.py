@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 MODULES = ("crc32_generic", "rdma_rxe", "dummy", "nf_tables", "unix_diag", "tcp_diag", "veth", "tun")
 SCRIPT = """
-trap 'cat out; grep Error *.log || true' EXIT
+trap 'cat out; dmesg | tail -5; grep Error *.log || true' EXIT
 plug_in() {
     /usr/bin/ip link add wire type dummy
     ip address add 10.9.$1.1/24 dev wire

@@ -74,7 +74,7 @@ static void *wait_for_events(void *of_nic)
 	struct nic *n = of_nic;
 	for (struct ibv_async_event event;; sem_post(&events)) {
 		CHECK(IBV(get_async_event)(n->context, &event) == 0);
-		if (event.event_type == IBV_EVENT_GID_CHANGE && on_roce(n))
+		if (event.event_type == IBV_EVENT_GID_CHANGE && on_roce(n) && n->cached)
 			usleep(20000), CHECK(IBV(query_gid)(n->context, 1, 1, n->cached) == 0);
 		IBV(ack_async_event)(&event);
 	}
