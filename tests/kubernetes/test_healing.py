@@ -105,7 +105,8 @@ class Training:
         pods = self.settled()
         for rank in ranks:
             assert name_of(pods[rank]) == name_of(self.first[rank])
-            assert self.cluster.pids(pods[rank], "train") == self.pids[rank]
+            # A take adds processes for a moment, and the policy may begin one at any time.
+            assert set(self.cluster.pids(pods[rank], "train")) >= set(self.pids[rank])
 
     def finish_without_a_failure(self) -> None:
         assert self.team.finish().count("done") == 2
