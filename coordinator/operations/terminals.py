@@ -14,9 +14,9 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 
 class TerminalInUseError(CwError):
-    """A terminal of the job held bytes that the job had not read yet; the job keeps running.
+    """A terminal of the job held bytes that the job had not read yet.
 
-    Fix: run the command again.
+    Fix: none is needed. The operation is repeated by itself, and warns if the bytes are still unread.
     """
 
     code = "terminal-in-use"
@@ -28,7 +28,7 @@ class TerminalInUseError(CwError):
 def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool) -> None:
     """Raise :class:`TerminalInUseError` if a dump lacks a terminal's bytes, and a new attempt may help.
 
-    Otherwise the operation goes on, and warns. Bytes that are unread in two attempts are probably never
+    Otherwise the operation goes on, and warns. Bytes that are unread in two attempts may never be
     read, like keys that somebody has typed into a training's window. A second pause of GPUs costs too much
     for the same guess.
     """

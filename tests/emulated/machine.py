@@ -112,6 +112,7 @@ def run(
         *("-append", f"console={console} quiet panic=-1 mitigations=off nokaslr cryptomgr.notests"),
         *("-drive", "file=disk,format=raw,if=virtio,cache=unsafe"),
     ]
+    # Not directly in /tmp: another test's restore would recreate the folder as one of its job's.
     with tempfile.TemporaryDirectory(dir=log.parent) as work, log.open("wb") as text:
         _make_disk(Path(work), programs(kernel.arch, ["busybox-static", *packages]), files or {}, script)
         _make_initrd(Path(work), kernel.modules([*_DISK_MODULES, *modules]))

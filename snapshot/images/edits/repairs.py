@@ -72,14 +72,14 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
 
     :returns: notes for the user about what was changed.
     """
-    before_export(folder)
+    make_restorable(folder)
     orphans.prepare_restore(folder)
     return [*watches.substitute_missing(folder, root), *terminals.renumber(folder, root)]
 
 
-def before_export(folder: Path) -> None:
-    """Before a snapshot is exported for plain criu, correct what the kernel would refuse to restore, and what
-    older versions of cw-snapshot stored wrongly. Correct images are left unchanged.
+def make_restorable(folder: Path) -> None:
+    """Correct what the kernel would refuse to restore, and what older versions of cw-snapshot stored wrongly.
+    Every restore needs this, and so does an export for plain criu. Correct images are left unchanged.
     """
     for repair in _OF_OLDER_SNAPSHOTS:
         repair(folder)

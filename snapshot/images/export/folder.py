@@ -141,7 +141,7 @@ class CriuExport:
         grows = {f.path for f in primary_records(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
         self._point_at_old_libraries()
-        repairs.before_export(folder)
+        repairs.make_restorable(folder)
         large_mappings.skip_reservation(folder)
         clear_death_signal(folder)
         mark_running(folder, metadata["stopped_before"])
