@@ -73,6 +73,27 @@ groups:
         annotations:
           summary: "policy {{ $labels.policy }} can't {{ $labels.action }} {{ $labels.job_id }} ({{ $labels.code }})"
           description: "`cw-snapshot status {{ $labels.job_id }}` gives the reason and a fix."
+      - alert: NodeDown
+        expr: cw_snapshot_node_up == 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "the agent of {{ $labels.node }} does not answer"
+          description: "`cw-snapshot cluster status` shows whether a job is affected."
+      - alert: NoFreeSpare
+        expr: cw_snapshot_free_spares == 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "no spare is free, so the next recovery would have to wait"
+          description: "`cw-snapshot cluster status` shows which nodes are down, drained or busy."
+      - alert: NodesNotChecked
+        expr: cw_snapshot_nodes_checked == 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} can't ask the nodes, so NodeDown and NoFreeSpare can't fire"
+          description: "The runner's log says why."
       - alert: LastWitnesses
         expr: cw_snapshot_witness_margin < 1
         for: 2m

@@ -70,6 +70,7 @@ class PolicyMetrics:
     :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
     :param expiries: the first expiry of each kind of certificate, by kind and node.
     :param fabric: its newest reading is exported, if this runner leads.
+    :param nodes: returns the newest metrics of the cluster's nodes.
     """
 
     def __init__(
@@ -80,7 +81,9 @@ class PolicyMetrics:
         expiries: Callable[[], dict[tuple[str, str], float]] = dict,
         election: Election | None = None,
         fabric: FabricMonitor | None = None,
+        nodes: Callable[[], list[Metric]] = list,
     ) -> None:
+        self._nodes = nodes
         self._expiries, self._fabric = expiries, fabric
         self._supervisors, self._recoverable = supervisors, recoverable
         self._textfile, self._election = textfile, election
@@ -100,6 +103,7 @@ class PolicyMetrics:
             families += _election_families(self._election)
         if self._fabric and (self._election is None or self._election.leads):
             families += _network_families(self._fabric.newest)
+        families += self._nodes()
         self._families = families
         self.publish(families)
         if self._textfile is not None:

@@ -35,7 +35,7 @@ def test_another_machine_shows_an_outage_and_its_end(machines):
             a.lab.isolate("n2")
             (outage,) = eventually("the policy waits", lambda: [o for o in look() if o["by_policy"]], 90)
             cut_off = time.monotonic()
-            assert "cw-snapshot recover JOB --plan" in b.engine.ok("ps").err
+            assert "cw-snapshot recover train --plan" in b.engine.ok("ps").err
             assert browser.each("h1") == ["1 job is down"]
             assert browser.each("main > :first-child h2") == ["train is down: n2 does not answer"]
             assert browser.each(".outage .figure b")[1] == "proof that n2 is dead"

@@ -1,4 +1,6 @@
-"""Asks all nodes how they and their jobs are, for the status page. Changes nothing. Imports gRPC."""
+"""Asks all nodes how they and their jobs are, for the status page, `cluster status`, `cluster nodes`, `ps`
+and the metrics. They all ask through this module, so that they agree. Changes nothing. Imports gRPC.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
 
-from cw_snapshot.coordinator.admin.status.outages import JobAnswers, NodeCondition, NodeOverview
+from cw_snapshot.coordinator.admin.status.outages import (
+    JobAnswers,
+    NodeCondition,
+    NodeOverview,
+    OutageReport,
+    assess_outage,
+    should_run,
+)
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
+from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import readiness
@@ -39,7 +49,7 @@ def survey(
         raise NoClusterError()
     cluster = Cluster.load(settings.cluster)
     listing = Membership.of(settings).listing()
-    nodes = _nodes(listing, cluster)
+    nodes = ask_nodes(listing, cluster)
     running = {job for node in nodes.values() for job in node.jobs}
     for job in jobs:
         for name in set(job.nodes) if job.id in running else ():
@@ -54,7 +64,26 @@ def survey(
     yield from witness_warnings([job for job in jobs if job.id in running], cluster, awake)
 
 
-def _nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
+def find_outages(
+    jobs: Sequence[ClusterJob], listing: NodeListing, cluster: Cluster
+) -> dict[str, OutageReport]:
+    """Return the outage of each of these active jobs that is down. No policy's state is read, so a report
+    says why the job is down, and not what a policy does about that.
+    """
+    nodes = ask_nodes(listing, cluster)
+    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
+        all_answers = list(pool.map(partial(_job_or_error, cluster=cluster, nodes=nodes), jobs))
+    found = {}
+    for record, answers in zip(jobs, all_answers, strict=True):
+        job = JobOverview(record.id, nodes=list(dict.fromkeys(record.nodes)), should_run=should_run(record))
+        answers.apply_to(job)
+        if outage := assess_outage(job, nodes, runner=False, store_usable=True):
+            found[job.id] = outage
+    return found
+
+
+def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
+    """Ask every agent at once, and return each node's condition and jobs by its name."""
     answers, _ = describe_nodes_patiently("", cluster)
     failed = [name for name, answer in answers.items() if isinstance(answer, CwError)]
     probed = ask_all({name: partial(probe, cluster.address(name)) for name in failed})

@@ -13,6 +13,8 @@ from enum import Enum
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, saved_at
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode, proofs_of
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING, Outage
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.snapshot.findings import Finding
 
 
@@ -24,6 +26,11 @@ class NodeCondition(Enum):
     NO_AGENT = "is up, but its agent does not run"
     BAD_AGENT = "is up, but its agent hangs or rejects us"
     UP = "is up"
+
+    @property
+    def word(self) -> str:
+        """The condition in a table and in JSON, such as `no-agent`."""
+        return self.name.lower().replace("_", "-")
 
 
 _GONE = (NodeCondition.OFF, NodeCondition.SILENT)
@@ -50,6 +57,15 @@ class NodeOverview:
     def is_gone(self) -> bool:
         return self.condition in _GONE
 
+    def to_json(self) -> dict[str, object]:
+        """Return the fields that `cluster status` and `cluster nodes` share."""
+        return {
+            "node": self.name,
+            "condition": self.condition.word,
+            "jobs": self.jobs,
+            "free_spare": self.is_free_spare,
+        }
+
     @property
     def is_free_spare(self) -> bool:
         return self.spare and self.answers and not (self.jobs or self.drained)
@@ -68,6 +84,13 @@ class JobAnswers:
     errors: list[str] = field(default_factory=list)
     same_step: str = ""
     running_findings: list[Finding] = field(default_factory=list)
+
+    def apply_to(self, job: JobOverview) -> None:
+        """Put into `job` what decides whether the job is down."""
+        job.state = self.state
+        job.lost_trees = self.lost_trees
+        job.last_renewal = self.last_renewal
+        job.should_run = (job.should_run or bool(job.outage)) and not self.finished
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +112,16 @@ class OutageReport:
     """What the operator must do or know before typing the command."""
     by_policy: bool = False
     """Whether it is a runner that waits."""
+
+
+def is_recovered_by_us(record: ClusterJob) -> bool:
+    """Return False for a job in pods, which Kubernetes restarts."""
+    return not owner_of(record).startswith("kubernetes:")
+
+
+def should_run(record: ClusterJob) -> bool:
+    """Return whether the loss of a node is an outage of this job, which is listed as active."""
+    return is_recovered_by_us(record) and not (record.stopped or record.stop_asked)
 
 
 def assess_outage(

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.admin.status import remote_status
-from cw_snapshot.coordinator.admin.status.outages import JobAnswers, NodeOverview, OutageReport, assess_outage
+from cw_snapshot.coordinator.admin.status.outages import (
+    JobAnswers,
+    NodeOverview,
+    OutageReport,
+    assess_outage,
+    is_recovered_by_us,
+    should_run,
+)
 from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.admin.status.risk import (
     JobOverview,
@@ -84,17 +91,21 @@ class StatusOverview:
     """None unless probes are always on."""
 
 
-def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
+def read_overview(
+    settings: Settings, limit: timedelta, *, snapshots: bool = True, probes: bool = True
+) -> StatusOverview:
     """Read the state directory, the cluster's store, the nodes and the repository. Forks: the caller must
     have no threads, and must not have used the store.
 
     :param limit: how long to wait for each of the last three.
     :param snapshots: False leaves out the repository and the network's probes.
+    :param probes: False leaves out the network's probes. Only then may this process read an overview again.
     """
     reader = _OverviewReader(settings, limit).with_records()
     reader.ask_nodes()
     if snapshots:
         reader.ask_repository()
+    if snapshots and probes:
         reader.ask_probes()  # last: its answer loads numpy, which starts threads
     return reader.assess()
 
@@ -259,9 +270,9 @@ class _OverviewReader:
         if isinstance(record, ClusterJob):
             job.nodes = [*dict.fromkeys(map(str, record.nodes))]
             job.lease = float(record.lease)
-            if not owner_of(record).startswith("kubernetes:"):  # pods are not recovered by us
+            if is_recovered_by_us(record):
                 self._led.add(job.id)
-                job.should_run = active and not (record.stopped or record.stop_asked)
+            job.should_run = active and should_run(record)
             migration = store.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"
@@ -343,8 +354,7 @@ class _OverviewReader:
                 self._nodes[one.name] = one
             else:
                 job = self._jobs[one.job]
-                job.state, job.lost_trees, job.last_renewal = one.state, one.lost_trees, one.last_renewal
-                job.should_run = (job.should_run or bool(job.outage)) and not one.finished
+                one.apply_to(job)
                 job.same_step = one.same_step
                 at_start = running_findings.to_json(job.findings)
                 job.running_findings = running_findings.since_start(one.running_findings, at_start)

@@ -7,12 +7,13 @@ import click
 from cw_snapshot.cli.base.groups import LazyGroup
 
 CLUSTER_COMMANDS = {
+    "status": "show nodes, spares, jobs at risk, and what is down",
     "init": "create a cluster's certificate authority",
     "issue": "issue or renew the nodes' certificates",
     "write": "write the cluster file",
     "rotate": "replace the authority and all certificates",
     "check": "check a cluster file",
-    "nodes": "list the nodes, and which are spares, drained or off",
+    "nodes": "list the nodes, their jobs, and which are spares, drained or off",
     "drain": "take nodes out of service",
     "resume": "put repaired nodes back in service",
     "publish": "make this machine's nodes and spares those of the cluster",

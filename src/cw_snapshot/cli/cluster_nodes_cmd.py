@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.schedulers.membership import Membership
+    from cw_snapshot.coordinator.admin.status.outages import NodeOverview
+    from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing, NodeStatus
 
 
 def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membership:
@@ -27,30 +29,47 @@ def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membe
     return Membership.of(context.settings)
 
 
+def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, NodeOverview]:
+    """Return what the agents say; nothing, with a warning, if this machine can't ask them."""
+    from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
+
+    try:
+        return ask_nodes(listing, context.cluster())
+    except CwError as error:
+        note(f"warning: no agent was asked. {error}")
+        return {}
+
+
+def _row(listed: NodeStatus, asked: NodeOverview | None, *, any_spare: bool) -> tuple[str, ...]:
+    if not listed.spare:
+        spare = "-"
+    elif asked:
+        spare = "free" if asked.is_free_spare else "not free"
+    else:
+        spare = "if idle" if any_spare else "yes"
+    marks = [word for word, is_set in (("off", listed.off), ("drained", listed.drained)) if is_set]
+    if asked and not (asked.answers or listed.off):
+        marks.insert(0, asked.condition.word)
+    jobs = (",".join(asked.jobs) or "-") if asked and asked.answers else "?"
+    why = listed.reason or (f"about to get {listed.held_by}" if listed.held_by else "-")
+    return listed.node, listed.address, spare, ", ".join(marks) or "in service", jobs, why
+
+
 @command("nodes")
 @settings_options("cluster")
 def nodes_command(context: CommandContext) -> None:
-    """List the cluster's nodes, and which of them are spares, drained or off.
+    """List the cluster's nodes: which answer, their jobs, and which are free spares, drained or off.
 
-    No agent is asked, so a node that is in service may still be busy or silent. Slurm's own node states are
-    not shown.
+    Slurm's own node states are not shown. `cluster status` also shows the jobs' risks and outages.
     """
     listing = open_membership(context).listing()
     for problem in listing.problems:
         note(f"warning: {problem}")
-    rows = [
-        (
-            one.node,
-            one.address,
-            "-" if not one.spare else "if idle" if listing.any_spare else "yes",
-            ", ".join(word for word, on in (("off", one.off), ("drained", one.drained)) if on)
-            or "in service",
-            one.reason or (f"about to get {one.held_by}" if one.held_by else "-"),
-        )
-        for one in listing.nodes
-    ]
-    context.answer(
-        "cluster-nodes",
-        asdict(listing),
-        lambda: print_table(("NODE", "ADDRESS", "SPARE", "STATE", "WHY"), rows),
-    )
+    asked = _ask_agents(context, listing)
+    rows = [_row(listed, asked.get(listed.node), any_spare=listing.any_spare) for listed in listing.nodes]
+    document = asdict(listing)
+    for node in document["nodes"]:
+        if overview := asked.get(node["node"]):
+            node.update(overview.to_json())
+    heads = ("NODE", "ADDRESS", "SPARE", "STATE", "JOBS", "WHY")
+    context.answer("cluster-nodes", document, lambda: print_table(heads, rows))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,6 +14,9 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
+
+if TYPE_CHECKING:
+    from prometheus_client import Metric
 
 
 @command(
@@ -94,6 +98,7 @@ def run_command(
         _expiries(settings) if metrics or metrics_file else dict,
         election,
         fabric,
+        _node_metrics(settings, lambda: election.leads) if metrics or metrics_file else list,
     )
     server: PageServer | None = None
 
@@ -152,6 +157,17 @@ def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
 
     (expiry := CertificateExpiry(settings.cluster)).start()
     return expiry.earliest
+
+
+def _node_metrics(settings: Settings, leads: Callable[[], bool]) -> Callable[[], list[Metric]]:
+    """Start to follow the cluster's nodes, if there is a cluster."""
+    if settings.cluster is None:
+        return list
+    from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
+
+    nodes = NodeMetrics(partial(read_nodes, settings), leads, note)
+    nodes.start()
+    return nodes.families
 
 
 def _try_store(settings: Settings) -> None:

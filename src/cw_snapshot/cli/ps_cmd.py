@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.hook_states import Readiness
 
 _LONGEST_COMMAND = 200
+_NAMED_JOBS = 5
 
 
 def _processes(view: JobView) -> str:
@@ -38,14 +40,14 @@ def _state(
     context: CommandContext,
     jobs: ClusterJobStore,
     job: ClusterJob,
-    unknown: set[str],
+    unknown: dict[str, set[str]],
     listed: set[str],
     findings: dict[str, list[Finding]],
 ) -> str:
     """Return a cluster job's state: `running` if all trees run, `partial` if some do, `unknown` if a node
     does not answer, and otherwise `ended` or `lost`.
 
-    :param unknown: collects why nodes don't answer, so that each reason is printed once.
+    :param unknown: collects, by job, why its nodes don't answer.
     :param listed: the ids of the jobs that are still listed as running.
     :param findings: collects what the checks of each job's trees have found.
     """
@@ -61,10 +63,28 @@ def _state(
     except CwError as error:
         if job.stopped:
             return "ended"
-        unknown.add(str(error))
+        unknown[job.id] = {str(error)}
         return "unknown"
-    unknown.update(str(answer) for answer in trees.values() if isinstance(answer, CwError))
+    unknown[job.id] = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
     return listed_state(survey_of_answers(now, trees))
+
+
+def _down_jobs(
+    context: CommandContext, known: list[ClusterJob], states: dict[str, str], listed: set[str]
+) -> dict[str, str]:
+    """Return the cause for each job that is down, by the rule of `cluster status`."""
+    jobs = [job for job in known if states[job.id] in ("unknown", "partial") and job.id in listed]
+    if not jobs:
+        return {}
+    from cw_snapshot.coordinator.admin.status.cluster_status import find_outages
+    from cw_snapshot.coordinator.schedulers.membership import Membership
+
+    try:
+        cluster = context.cluster()
+        outages = find_outages(jobs, Membership.of(context.settings).listing(), cluster)
+    except CwError:  # the jobs stay `unknown`, and a note says why the nodes can't be asked
+        return {}
+    return {job: outage.cause for job, outage in outages.items()}
 
 
 def _read_again(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
@@ -167,7 +187,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     store = context.store()
     on_nodes = store.cluster
     views, known = _read_jobs(store, everything=everything)
-    unknown: set[str] = set()
+    unknown: dict[str, set[str]] = {}
     listed = on_nodes.listed()
     found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
     found_on_nodes: dict[str, list[Finding]] = {}
@@ -178,12 +198,15 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         on_nodes.list_again(running - listed)
     known = [_read_again(context, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
+    outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
+    # Without the cluster store, this machine's copy of a record may name nodes that the job has left.
+    down = {} if outage else _down_jobs(context, known, states, listed)
     same_step = _same_step_states(context, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
 
     def text() -> None:
-        rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states)]
+        rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states | dict.fromkeys(down, "down"))]
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
         for record in (view.record for view in views if view.runs):
             _warn(record.id, record.start_findings, found_here[record.id])
@@ -197,7 +220,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         {
             "jobs": [to_json(v) | _findings_field(found_here.get(v.record.id, [])) for v in views],
             "cluster_jobs": [
-                {**asdict(job), "state": states[job.id]}
+                {**asdict(job), "state": states[job.id], "down": down.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
                 | _findings_field(found_on_nodes.get(job.id, []))
                 for job in cluster_jobs
@@ -205,14 +228,12 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         },
         text,
     )
-    outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
-    _note_problems(context, outage, live_jobs, unknown)
+    _note_problems(context, outage, live_jobs)
+    _note_states(down, unknown)
 
 
-def _note_problems(
-    context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob], unknown: set[str]
-) -> None:
-    """Say on stderr what the table could not know, and which leases are short of witnesses."""
+def _note_problems(context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
+    """Say on stderr whether the table is out of date, and which leases are short of witnesses."""
     if outage:
         note(
             printable(f"note: jobs on nodes are listed as this machine has last read them. {outage.message}")
@@ -223,7 +244,18 @@ def _note_problems(
         with suppress(CwError):  # the note below says why the cluster can't be asked
             for line in witness_warnings(leased, context.cluster()):
                 note(printable(f"warning: {line}"))
-    for reason in sorted(unknown):
-        note(f"note: the state of jobs on nodes is unknown. {reason}")
-    if unknown and context.settings.cluster and not outage:
-        note("note: `cw-snapshot recover JOB --plan` shows how a job that has lost a node comes back")
+
+
+def _note_states(down: dict[str, str], unknown: dict[str, set[str]]) -> None:
+    """Say on stderr why jobs are down, and why the state of other jobs is unknown."""
+    for job, cause in down.items():
+        note(printable(f"note: job {job} is down: {cause}."))
+        note(printable(f"  `cw-snapshot recover {job} --plan` shows how the job would come back."))
+    if down:
+        note("note: `cw-snapshot cluster status` shows whether a policy is already recovering a job")
+    jobs_by_reason: dict[str, list[str]] = {}
+    for job in sorted(unknown.keys() - down.keys()):
+        for reason in unknown[job]:
+            jobs_by_reason.setdefault(reason, []).append(job)
+    for reason, jobs in sorted(jobs_by_reason.items()):
+        note(f"note: the state of job {first_names(jobs, _NAMED_JOBS)} is unknown. {reason}")

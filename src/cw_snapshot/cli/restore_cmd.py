@@ -19,7 +19,7 @@ from cw_snapshot.cli.base.command import (
     note,
     settings_options,
 )
-from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
 from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
@@ -146,6 +146,7 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @click.option(
     "--assume-dead",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="Assume that the job is not running on this unreachable node; may be repeated.",
 )
@@ -166,8 +167,8 @@ def restore_command(
 ) -> None:
     """Resume a job from SNAP at exactly the same step.
 
-    SNAP is an id or a unique prefix of one, a name, or latest:JOB. The job keeps its id. Files opened for
-    appending keep their later lines; every other file must be unchanged.
+    SNAP is an id or a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot. The
+    job keeps its id. Files opened for appending keep their later lines; every other file must be unchanged.
 
     A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
     """
@@ -199,6 +200,8 @@ def restore_command(
         report = restore(request, site, repository, display, plan_only=plan)
     for line in start_findings.warnings(report.job, report.start_findings):
         note(line)
+    for line in report.notes:
+        note(f"note: {line}")
     if plan:
         context.answer("restore-plan", report.to_json(), lambda: _print_plan(report))
         return
@@ -206,7 +209,5 @@ def restore_command(
         from cw_snapshot.coordinator.schedulers.membership import after_placement
 
         after_placement(context.settings, nodes)
-    for line in report.notes:
-        note(f"note: {line}")
     context.emit("restore", report.to_json(), lambda: _print_report(report, contained=into is not None))
     context.set_api_result(report)

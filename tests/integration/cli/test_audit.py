@@ -133,7 +133,7 @@ UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
     "status-page, weights follow": "they show no memory",
     "cluster init, cluster issue, cluster write, cluster rotate": "they only write files in their folder",
-    "cluster check, cluster nodes": "they touch no job and no snapshot",
+    "cluster check, cluster nodes, cluster status": "they touch no job and no snapshot",
     "network test, network probe, network plugin-path, goodput": "they touch no job and no snapshot",
     "gpu-check": "it touches only jobs and snapshots of its own, in a temporary folder",
     "network audit": "it touches no job and no snapshot",
@@ -154,7 +154,7 @@ def commands(group: click.Group, *above: str) -> Iterator[str]:
 
 def test_every_command_is_recorded_or_has_a_reason() -> None:
     assert sorted(commands(main)) == sorted(", ".join([*RECORDED, *UNRECORDED]).split(", "))
-    manual = (Path(__file__).parents[3] / "docs/guides/monitoring.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
     assert [action for action in RECORDED.values() if f"`{action}`" not in manual] == []
 
 

@@ -49,9 +49,9 @@ def test_without_a_store_the_files_say_it(run: Run, tmp_path: Path) -> None:
     with Membership.of(here).store.hold(spare_key("c"), "job j"):
         rows = [" ".join(line.split()) for line in run("cluster", "nodes", *on(here)).out.splitlines()]
     assert rows[1:] == [
-        "a a:1 - in service -",
-        "b b:1 yes off, drained psu",
-        "c c:1 yes in service about to get job j",
+        "a a:1 - in service ? -",
+        "b b:1 yes off, drained ? psu",
+        "c c:1 yes in service ? about to get job j",
     ]
     assert len(run("cluster", "resume", "b", "--json", *on(here)).json["removed"]["b"]) == 2
     assert spare_for(here) == "b" and "already" in run("cluster", "resume", "b", *on(here)).out

@@ -7,28 +7,22 @@ from collections.abc import Iterator, Sequence
 from cw_snapshot.cli.base.tables import size_text, truncate
 from cw_snapshot.cli.status_page import cluster_sections
 from cw_snapshot.cli.status_page.fabric_picture import network_section
+from cw_snapshot.cli.status_page.headline import TITLES, headline_of
 from cw_snapshot.cli.status_page.markup import SCRIPT, Html, document, tag
 from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.remote_status import RECENT
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 
-_TITLES = {
-    RiskLevel.RISK: "At risk",
-    RiskLevel.WATCH: "Worth a look",
-    RiskLevel.SAFE: "Protected",
-    RiskLevel.OVER: "Not running here",
-}
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
-_HEADLINE_LINK = 80
 _PROBLEMS = 3
 """How many problems the status page lists directly; the reader must click to see the rest."""
 
 
 def render(found: StatusOverview) -> bytes:
     """Return the page, in UTF-8."""
-    level, headline = _headline(found)
+    level, headline = headline_of(found)
     # Only the store knows of a runner on another machine.
     runner = "on" if found.runner else "unknown" if found.store and not found.store.usable else "off"
     header = tag(
@@ -73,26 +67,6 @@ def _size(count: int | None) -> str:
 def _cost(node_seconds: float) -> str:
     hours = node_seconds / 3600
     return f"{hours:,.1f} node-hours" if hours >= 1 else f"{hours * 60:.1f} node-minutes"
-
-
-def _headline(found: StatusOverview) -> tuple[RiskLevel, str]:
-    levels = [rated.level for rated in found.jobs]
-    if down := found.outages:
-        return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
-    if found.store and not found.store.usable:
-        return RiskLevel.RISK, "The cluster's store is away"
-    if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
-        return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
-    if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
-        if len(links := {fault.link for fault in faults}) > 1:
-            return RiskLevel.WATCH, f"{len(links)} links are faulty"
-        return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
-    if found.unread and RiskLevel.RISK not in levels:
-        return RiskLevel.WATCH, "Some facts are missing"
-    worst = min(levels, default=RiskLevel.OVER)
-    if worst is RiskLevel.OVER:
-        return worst, "No job runs here"
-    return worst, f"{count_text(levels.count(worst), 'job')} {_TITLES[worst].lower()}"
 
 
 def _problems(found: StatusOverview) -> Iterator[Html]:
@@ -186,7 +160,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     )
     axis = tag("small.axis", tag("span", f"{span_text(window)} ago"), tag("span", "now"))
     heads = tag("div.heads", *(tag("small", t) for t in ("Job", "Would lose", "Newest good snapshot")), axis)
-    for level, title in _TITLES.items():
+    for level, title in TITLES.items():
         if rows := [_job(rated, found.at, window) for rated in found.jobs if rated.level is level]:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
+from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
@@ -341,8 +343,15 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     election = Election(Settings(tmp_path), print)
     election.status, election.documents = ElectionStatus(shared=True), LocalPolicyState(tmp_path)
     (fabric := FabricMonitor(lambda: verdict(["spine2 -> leaf1"]))).fresh(timedelta())
+    nodes = NodeMetrics(lambda: [NodeOverview("n1")], lambda: True, print)
+    nodes.renew()
     metrics = PolicyMetrics(
-        None, [supervisor], expiries=lambda: {("node", "n1"): 1.0}, election=election, fabric=fabric
+        None,
+        [supervisor],
+        expiries=lambda: {("node", "n1"): 1.0},
+        election=election,
+        fabric=fabric,
+        nodes=nodes.families,
     )
     metrics.update({"a": PolicyJobState(stats=stats, refusals=("nccl",))}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}

@@ -1,0 +1,94 @@
+"""The Prometheus metrics of a cluster's nodes and spares. Imports gRPC.
+
+A job's metrics can't tell of a dead node that has no job, or of a cluster that has used its last spare.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
+from cw_snapshot.coordinator.admin.status.outages import NodeOverview
+from cw_snapshot.coordinator.admin.status.remote_status import describe_error
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.schedulers.membership import Membership
+
+INTERVAL = timedelta(seconds=30)
+"""The time between two rounds of questions to all nodes."""
+
+
+def read_nodes(settings: Settings) -> list[NodeOverview]:
+    """Ask all nodes. The cluster file is read again, since nodes may have been added."""
+    if settings.cluster is None:
+        raise NoClusterError()
+    return list(ask_nodes(Membership.of(settings).listing(), Cluster.load(settings.cluster)).values())
+
+
+class NodeMetrics:
+    """Keeps the metrics of the newest round of questions.
+
+    :param wanted: whether this runner is the leader. Other runners ask no node, and export nothing.
+    :param log: gets each new reason why the nodes can't be asked.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[], Sequence[NodeOverview]],
+        wanted: Callable[[], bool],
+        log: Callable[[str], None],
+    ) -> None:
+        self._read = read
+        self._wanted = wanted
+        self._log = log
+        self._problem = ""
+        self._families: list[Metric] = []
+
+    def families(self) -> list[Metric]:
+        """Return the newest metrics. Never waits for a node."""
+        return self._families if self._wanted() else []
+
+    def start(self) -> None:
+        """From now on, renew the metrics in a thread."""
+        threading.Thread(target=self._follow, name="nodes", daemon=True).start()
+
+    def _follow(self) -> None:
+        while True:
+            if self._wanted():
+                self.renew()
+                time.sleep(INTERVAL.total_seconds())
+            else:
+                self._families = []  # they would be old when this runner leads again
+                time.sleep(INTERVAL.total_seconds() / 10)
+
+    def renew(self) -> None:
+        """Ask the nodes. If that fails, the metrics say so, and tell nothing of nodes or spares."""
+        try:
+            nodes = self._read()
+        except Exception as error:  # the next round may work
+            problem = f"the nodes can't be asked for their metrics: {describe_error(error)}"
+            if problem != self._problem:
+                self._log(problem)
+            self._problem = problem
+            self._families = [_checked(False)]
+        else:
+            self._problem = ""
+            self._families = [_checked(True), *_node_families(nodes)]
+
+
+def _checked(value: bool) -> Metric:
+    return GaugeMetricFamily("cw_snapshot_nodes_checked", "0 if the runner could not ask the nodes.", value)
+
+
+def _node_families(nodes: Sequence[NodeOverview]) -> Iterator[Metric]:
+    up = GaugeMetricFamily("cw_snapshot_node_up", "1 if the node's agent answers.", labels=["node"])
+    for node in nodes:
+        up.add_metric([node.name], node.answers)
+    yield up
+    free = sum(node.is_free_spare for node in nodes)
+    yield GaugeMetricFamily("cw_snapshot_free_spares", "Spares that answer, are idle and in service.", free)

@@ -1,0 +1,37 @@
+"""The verdict with which the status page and `cluster status` begin."""
+
+from __future__ import annotations
+
+from cw_snapshot.cli.base.tables import truncate
+from cw_snapshot.cli.status_page.texts import count_text
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.risk import RiskLevel
+
+TITLES = {
+    RiskLevel.RISK: "At risk",
+    RiskLevel.WATCH: "Worth a look",
+    RiskLevel.SAFE: "Protected",
+    RiskLevel.OVER: "Not running here",
+}
+_HEADLINE_LINK = 80
+
+
+def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
+    """Return the most urgent fact, with its level."""
+    levels = [rated.level for rated in found.jobs]
+    if down := found.outages:
+        return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
+    if found.store and not found.store.usable:
+        return RiskLevel.RISK, "The cluster's store is away"
+    if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
+        return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
+    if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
+        if len(links := {fault.link for fault in faults}) > 1:
+            return RiskLevel.WATCH, f"{len(links)} links are faulty"
+        return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
+    if found.unread and RiskLevel.RISK not in levels:
+        return RiskLevel.WATCH, "Some facts are missing"
+    worst = min(levels, default=RiskLevel.OVER)
+    if worst is RiskLevel.OVER:
+        return worst, "No job runs here"
+    return worst, f"{count_text(levels.count(worst), 'job')} {TITLES[worst].lower()}"

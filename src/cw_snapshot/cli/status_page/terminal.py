@@ -1,0 +1,138 @@
+"""The status page's facts as text and as JSON, for `cluster status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from cw_snapshot._text import first_names
+from cw_snapshot.cli.base.tables import print_table, printable
+from cw_snapshot.cli.status_page.headline import headline_of
+from cw_snapshot.cli.status_page.texts import span_text, utc_text
+from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+
+_NAMED_JOBS = 5
+
+
+def to_json(found: StatusOverview) -> dict[str, Any]:
+    """Return the document `cluster-status`."""
+    return {
+        "headline": headline_of(found)[1],
+        "at": found.at,
+        "runner": found.runner,
+        "nodes": [node.to_json() | {"drained": node.drained or None} for node in found.nodes],
+        "free_spares": _free_spares(found) if found.nodes else None,
+        "jobs": [
+            {
+                "id": risk.job.id,
+                "state": risk.job.state,
+                "nodes": risk.job.nodes,
+                "level": risk.level.name.lower(),
+                "reasons": risk.reasons,
+                "at_risk_seconds": risk.loss,
+            }
+            for risk in _current_jobs(found)
+        ],
+        "down": [asdict(outage) for outage in found.outages],
+        "warnings": _warnings(found),
+        "unread": found.unread,
+    }
+
+
+def print_overview(found: StatusOverview) -> None:
+    """Print the verdict first, then the outages, the nodes, the jobs, and what could not be read."""
+    click.echo(f"{headline_of(found)[1]}  ({utc_text(found.at)} UTC)")
+    for outage in found.outages:
+        _print_lines(["", *_outage_lines(outage, found.at)])
+    if found.nodes:
+        click.echo()
+        print_table(("NODES", "STATE", "USE"), _node_rows(found.nodes))
+        answering = sum(node.answers for node in found.nodes)
+        spares = compress(_free_spares(found)) or "none"
+        _print_lines([f"{answering:,} of {len(found.nodes):,} nodes answer; free spares: {spares}"])
+    if jobs := _current_jobs(found):
+        click.echo()
+        print_table(("JOB", "STATE", "NODES", "WORK AT RISK", "NOTES"), [_job_row(risk) for risk in jobs])
+    remarks = [f"warning: {text}" for text in _warnings(found)]
+    remarks += [f"not checked: {text}" for text in found.unread]
+    if remarks:
+        _print_lines(["", *remarks])
+
+
+def _print_lines(lines: list[str]) -> None:
+    for line in lines:
+        click.echo(printable(line.replace("\n", " ")))
+
+
+def _free_spares(found: StatusOverview) -> list[str]:
+    return [node.name for node in found.nodes if node.is_free_spare]
+
+
+def _current_jobs(found: StatusOverview) -> list[Risk]:
+    """Leave out the jobs that have ended as they should."""
+    return [risk for risk in found.jobs if risk.level is not RiskLevel.OVER]
+
+
+def _warnings(found: StatusOverview) -> list[str]:
+    warnings = list(found.warnings)
+    if store := found.store:
+        away = [] if store.usable else [f"the cluster store can't be used: {store.summary}"]
+        warnings += [*away, *store.failures, *store.warnings]
+    for risk in found.jobs:
+        warnings += [f"job {risk.job.id}: {obstacle}" for obstacle in risk.job.obstacles]
+    if found.prune_failure:
+        warnings.append(f"pruning fails: {found.prune_failure}")
+    return warnings
+
+
+def _outage_lines(outage: OutageReport, now: float) -> Iterator[str]:
+    duration = "" if outage.since is None else f" for {span_text(now - outage.since)}"
+    yield f"job {outage.job} is down{duration}: {outage.cause}"
+    who = "The policy" if outage.by_policy else "The job"
+    yield f"  {who} waits for {outage.waits_for}. {outage.why}".rstrip()
+    if outage.redo is not None:
+        yield f"  Work to redo: {span_text(outage.redo)}."
+    if outage.command:
+        yield f"  {outage.condition or 'Type'}:"
+        yield f"    {outage.command}"
+
+
+def _node_rows(nodes: list[NodeOverview]) -> list[tuple[str, str, str]]:
+    """Return a row for each group of nodes that are alike, so that thousands fit on a screen.
+    Nodes that don't answer come first.
+    """
+    groups: dict[tuple[str, str], list[str]] = {}
+    for node in sorted(nodes, key=lambda node: node.answers):
+        groups.setdefault((node.condition.word, _use(node)), []).append(node.name)
+    return [(compress(names), state, use) for (state, use), names in groups.items()]
+
+
+def _use(node: NodeOverview) -> str:
+    uses = []
+    if node.jobs:
+        uses.append(f"job {first_names(node.jobs, _NAMED_JOBS)}")
+    if node.drained:
+        uses.append(f"drained: {node.drained}")
+    if node.is_free_spare:
+        uses.append("free spare")
+    return "; ".join(uses) or "-"
+
+
+def _job_row(risk: Risk) -> tuple[str, ...]:
+    job = risk.job
+    at_risk = "unknown" if job.may_run else "-"
+    if risk.loss is not None:
+        at_risk = span_text(risk.loss)
+    return (
+        job.id,
+        job.state,
+        compress(job.nodes) or "this machine",
+        at_risk,
+        "; ".join(risk.reasons) or "protected",
+    )

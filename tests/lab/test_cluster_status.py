@@ -1,0 +1,60 @@
+"""`cluster status`, `ps`, `cluster nodes`, the page and the metrics agree, in an outage and after it."""
+
+from __future__ import annotations
+
+import pytest
+
+from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
+from cw_snapshot.coordinator.config.settings import Settings
+
+pytestmark = [pytest.mark.lab, pytest.mark.root]
+
+
+def lines(done):
+    return [" ".join(line.split()) for line in done.out.splitlines()]
+
+
+@pytest.mark.quick("cluster-status")
+def test_a_node_dies_and_the_last_spare_is_used(engine, make_lab):
+    lab = make_lab(nodes=3, nics=1)
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+    engine.ok("take", "train")
+    healthy = engine.ok("cluster", "status")
+    assert {"n[1-2] up job train", "n3 up free spare"} <= set(lines(healthy))
+
+    engine.ok("lab", "kill", "--lab", lab.plan.name, "n2")
+    status = lines(engine.ok("cluster", "status"))
+    assert status[0].startswith("1 job is down")
+    assert {"job train is down: n2 is off", "cw-snapshot recover train"} <= set(status)
+    listed = engine.ok("ps")
+    assert lines(listed)[1].startswith("train down")
+    assert "job train is down: n2 is off" in listed.err and "unknown" not in listed.err
+
+    engine.ok("recover", "train")
+    found = engine.ok("cluster", "status", "--json").json
+    conditions = {"n1": "up", "n2": "off", "n3": "up"}
+    assert (found["down"], found["free_spares"]) == ([], [])
+    assert [(job["state"], job["nodes"]) for job in found["jobs"]] == [("running", ["n1", "n3"])]
+    for nodes in (found["nodes"], engine.ok("cluster", "nodes", "--json").json["nodes"]):
+        assert {node["node"]: node["condition"] for node in nodes} == conditions
+        assert not any(node["free_spare"] for node in nodes)
+    assert lines(engine.ok("ps"))[1].startswith("train running")
+    page = engine.ok("status-page", "--output", "-").out
+    assert "2 of 3 answer" in page and "none free" in page
+    settings = Settings(engine.state, cluster=lab.cluster_file)
+    metrics = NodeMetrics(lambda: read_nodes(settings), lambda: True, print)
+    metrics.renew()
+    zeros = [(s.name, s.labels) for family in metrics.families() for s in family.samples if not s.value]
+    assert zeros == [("cw_snapshot_node_up", {"node": "n2"}), ("cw_snapshot_free_spares", {})]
+
+
+@pytest.mark.slow
+def test_the_plan_of_a_restore_has_the_notes_of_its_run(engine, make_lab):
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(make_lab(nodes=3, nics=1).cluster_file)
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+    engine.ok("take", "train", "--stop")
+    words = ("restore", "latest:train", "--nodes", "n2,n3")
+    planned = engine.ok(*words, "--plan").err.splitlines()
+    notes = [line for line in engine.ok(*words).err.splitlines() if line.startswith("note:")]
+    assert notes and set(notes) <= set(planned)
