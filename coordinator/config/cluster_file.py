@@ -8,7 +8,7 @@ A mistake that leaves the rest of the file usable is only a warning here, so tha
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from ipaddress import ip_interface
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot._system.given_path import given_path
+from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.input_files import MAX_LISTED_ERRORS, first_errors, read_cluster_file
 from cw_snapshot.coordinator.host.trusted_paths import check_file, warn_once
 from cw_snapshot.errors import CwError, ExitCode
@@ -221,7 +222,13 @@ class ClusterFileParser:
         if not isinstance(value, dict) or not all(isinstance(zone, str) for zone in value.values()):
             self.warnings.append('zones: is not an object of texts; write {"NODE": "ZONE", …}')
             return {}
-        return {node: value[node] for node in self._names("zones", list(value), nodes, self.warnings)}
+        zones: dict[str, str] = {}
+        for entry, zone in value.items():
+            for node in self._names("zones", [entry], nodes, self.warnings):
+                if node in zones:
+                    self.warnings.append(f"zones: {_word(node)} appears twice; the last one counts")
+                zones[node] = zone
+        return zones
 
     def _document(self, data: bytes | None) -> dict[str, Any]:
         try:
@@ -282,19 +289,25 @@ class ClusterFileParser:
         return True
 
     def _names(self, key: str, value: object, nodes: Collection[str], mistakes: list[str]) -> tuple[str, ...]:
-        """Return the known nodes in a list of names, and add what else it has to `mistakes`."""
+        """Return the known nodes in a list of names and ranges, and add what else it has to `mistakes`."""
         if not isinstance(value, list):
             mistakes.append(f"{key}: must be a list of names from `nodes`")
             return ()
         known: dict[str, None] = {}
-        for name in value:
-            if not isinstance(name, str) or name not in nodes:
-                hint = self._suggestion(name, nodes)
-                mistakes.append(f"{key}: {_shown(name)} is not among the names from `nodes`{hint}")
-            elif name in known:
-                self.warnings.append(f"{key}: {_word(name)} appears twice")
-            else:
-                known[name] = None
+        for entry in value:
+            try:
+                names = names_in(entry, nodes)
+            except ValueError as error:
+                mistakes.append(f"{key}: {_shown(entry)} is not a list of nodes: {error}")
+                continue
+            for name in names:
+                if not isinstance(name, str) or name not in nodes:
+                    hint = self._suggestion(name, nodes)
+                    mistakes.append(f"{key}: {_shown(name)} is not among the names from `nodes`{hint}")
+                elif name in known:
+                    self.warnings.append(f"{key}: {_word(name)} appears twice")
+                else:
+                    known[name] = None
         return tuple(known)
 
     def _tls_file(self, mapping: Mapping[str, Any], above: str, key: str) -> Path:
@@ -411,6 +424,19 @@ def _shown(value: object) -> str:
     """Quote a value for a message, on one short line."""
     text = repr(value)
     return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "…"
+
+
+def names_in(entry: object, nodes: Collection[str]) -> Sequence[object]:
+    """Return the names that one entry of `spares`, `witnesses` or `zones` stands for.
+
+    An entry that is a node's exact name is never read as a range. An entry that is no text, or is empty, is
+    returned as it is, so that the caller can report the mistake.
+
+    :raises ValueError: a range is malformed.
+    """
+    if not isinstance(entry, str) or entry in nodes:
+        return [entry]
+    return node_lists.parse(entry) or [entry]
 
 
 def _word(text: str) -> str:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
+from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.input_files import first_errors
 from cw_snapshot.coordinator.schedulers import host_lists, slurm_client
 from cw_snapshot.errors import CwError, ExitCode
@@ -48,13 +49,13 @@ def parse_hosts(lists: Iterable[str]) -> Hosts:
     hosts: Hosts = {}
     for text in lists:
         try:
-            for element in host_lists.split(text):
+            for element in node_lists.split(text):
                 for name, address in _pairs(element):
                     if address and hosts.get(name, "") not in ("", address):
                         raise ValueError(f"{name} has two addresses")
                     hosts[name] = address or hosts.get(name, "")
-                if len(hosts) > host_lists.MAX_HOSTS:
-                    raise ValueError(f"{host_lists.MAX_HOSTS} is the limit on hosts in a list")
+                if len(hosts) > node_lists.MAX_HOSTS:
+                    raise ValueError(f"{node_lists.MAX_HOSTS} is the limit on hosts in a list")
         except ValueError as error:
             raise HostListError(text=text[:200], why=error) from error
     return hosts
@@ -62,12 +63,12 @@ def parse_hosts(lists: Iterable[str]) -> Hosts:
 
 def _pairs(element: str) -> Iterable[tuple[str, str]]:
     left, equals, right = element.partition("=")
-    names = [_checked(name) for name in host_lists.expand(left)]
+    names = [_checked(name) for name in node_lists.expand(left)]
     if not equals:
         return [(name, "") for name in names]
     if _is_ip(bare := right.removeprefix("[").removesuffix("]")):
         right = bare
-    addresses = [one if _is_ip(one) else _checked(one) for one in host_lists.expand(right)]
+    addresses = [one if _is_ip(one) else _checked(one) for one in node_lists.expand(right)]
     if len(addresses) != len(names):
         raise ValueError(f"{left} has {len(names)} name(s), but {right} has {len(addresses)}")
     return zip(names, addresses, strict=True)

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot._certificates import write_private
-from cw_snapshot.coordinator.config.cluster_file import SCHEMA, STORE_SCHEMA, ClusterFile, ClusterFileError
+from cw_snapshot.coordinator.config.cluster_file import (
+    SCHEMA,
+    STORE_SCHEMA,
+    ClusterFile,
+    ClusterFileError,
+    names_in,
+)
 from cw_snapshot.coordinator.config.input_files import read_cluster_file
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError, ExitCode
@@ -67,7 +73,7 @@ def write_cluster_file(
         if given is not None:
             document[key] = list(given)
         elif isinstance(document.get(key), list):
-            document[key] = [name for name in document[key] if not (isinstance(name, str) and name in gone)]
+            document[key] = [kept for entry in document[key] for kept in _without(entry, gone, before)]
     if etcd:
         members = {"prefix": "/cw-snapshot", **document.get("store", {}).get("etcd", {}), "endpoints": etcd}
         document |= {"schema": STORE_SCHEMA, "store": {"etcd": members}}
@@ -80,3 +86,15 @@ def write_cluster_file(
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     write_private(path.resolve(), data, durable=True)
     return written
+
+
+def _without(entry: object, gone: Collection[str], nodes: Collection[str]) -> Sequence[object]:
+    """Return what is left of an entry of a list without the nodes that are `gone`. A range that loses no node
+    stays as it was written.
+    """
+    try:
+        names = names_in(entry, nodes)
+    except ValueError:  # the check of the new file reports it
+        return [entry]
+    left = [name for name in names if not (isinstance(name, str) and name in gone)]
+    return [entry] if len(left) == len(names) else left

@@ -1,4 +1,4 @@
-"""The model of the policy file. docs/guides/policies.md explains each field."""
+"""The model of the policy file. docs/reference/policy-file.md explains each field."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from pydantic import (
     model_validator,
 )
 
+from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.settings import parse_age, parse_duration, parse_size
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 
@@ -25,6 +26,24 @@ _HOUR = timedelta(hours=1)
 FREE_AFTER = timedelta(hours=2)
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST_MTBF = timedelta(days=365_000)
+
+
+def _node_list(text: str) -> str:
+    try:
+        names = node_lists.parse(text)
+    except ValueError as error:
+        raise ValueError(f"is not a list of nodes: {error}") from error
+    if not names:
+        raise ValueError('names no node; write a list such as [node7, "gpu[003-004]"]')
+    return text
+
+
+def _node_names(entries: list[str]) -> list[str]:
+    return list(dict.fromkeys(node_lists.parse(",".join(entries))))
+
+
+_Nodes = Annotated[list[Annotated[str, AfterValidator(_node_list)]], AfterValidator(_node_names)]
+"""Names and ranges in the file; after validation, each node's name once."""
 
 
 def _duration_schema(example: str) -> WithJsonSchema:
@@ -310,7 +329,7 @@ class PolicyOptions(_Section):
     same_step: bool | None = None
     """The jobs start as with `--same-step`, and one that could not go on at the same step is reported."""
     migrate: MigrateConfig | None = None
-    spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
+    spares: _Nodes | None = None
     """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""
 
 

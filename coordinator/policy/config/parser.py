@@ -25,8 +25,8 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 class PolicyFileError(CwError):
     """The policy file {path} can't be used.
 
-    Fix: correct the listed errors. docs/guides/policies.md explains each field, and editors that support JSON
-    Schema can check against docs/policy.schema.json.
+    Fix: correct the listed errors. docs/reference/policy-file.md explains each field, and editors that
+    support JSON Schema can check against docs/policy.schema.json.
     """
 
     code = "policy-file"
@@ -149,8 +149,6 @@ _MESSAGES = {
 
 def _message(text: str, kind: str, place: KeyPath) -> str:
     message = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
-    if kind == "string_pattern_mismatch" and "spares" in place:
-        return "is not one node's name; write a list such as [node7, node8]"
     if kind != "extra_forbidden":
         return message
     if tuple(place[-2:]) == ("migrate", "true"):

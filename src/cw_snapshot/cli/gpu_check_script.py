@@ -16,6 +16,7 @@ from cw_snapshot.cli.status_page.gpu_check_page import render
 from cw_snapshot.coordinator.admin.gpu_check.check import run_check
 from cw_snapshot.coordinator.admin.gpu_check.questions import GROUPS
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
+from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.errors import CwError
 
 _DESCRIPTION = """Find out what works of GPU snapshots on this machine, and how fast. Needs root and idle
@@ -56,9 +57,7 @@ def parse() -> GpuCheckOptions:
     add("--nccl", type=existing, metavar="FILE", help="libnccl.so.2; default: that Python's, or the system's")
     add("--libcuda", type=existing, metavar="DIR", help="an image's libcuda; default: /usr/local/cuda/compat")
     add("--work", type=existing, metavar="DIR", help="where temporary snapshots go; default: /var/tmp")
-    add(
-        "--nodes", type=lambda text: text.split(","), default=[], metavar="A,B", help="also check these nodes"
-    )
+    add("--nodes", type=node_lists.parse, default=[], metavar="A,B", help="also check these nodes")
     add("--cluster", type=existing, metavar="FILE", help="their cluster file; default: CW_SNAPSHOT_CLUSTER")
     add("--limit", type=int, default=180, metavar="SECONDS", help="of each step; default: 180")
     options = parser.parse_args()

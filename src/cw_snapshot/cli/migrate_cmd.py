@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
 from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were left."
 )
 @click.option("--settle", is_flag=True, hidden=True)  # the former spelling of `settle`, with its option
-@click.option("--assume-dead", multiple=True, hidden=True)
+@click.option("--assume-dead", multiple=True, callback=all_nodes, hidden=True)
 @click.argument("job")
 def migrate_command(
     context: CommandContext,

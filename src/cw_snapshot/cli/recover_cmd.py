@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, note, settings_options
-from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
 from cw_snapshot.cli.base.parameters import plan_option, renamed_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable
@@ -58,12 +58,14 @@ _STATES = {
 @click.option(
     "--assume-dead",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="Assume that this unreachable node is off; may be repeated.",
 )
 @click.option(
     "--broken",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="This node answers but can't go on, as with a failed GPU: replace it. May be repeated.",
 )

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import all_nodes
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.coordinator.records import audit
@@ -22,7 +23,14 @@ from cw_snapshot.errors import ExitCode
     meanings={ExitCode.REFUSED: "the folder exists or is too small, or plain criu can't restore the job"},
 )
 @settings_options("repository", "threads")
-@click.option("--node", "nodes", multiple=True, metavar="NODE", help="Only this node; may be repeated.")
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    callback=all_nodes,
+    metavar="NODE",
+    help="Only this node; may be repeated.",
+)
 @click.argument("snapshot", metavar="SNAP")
 @click.argument("folder", metavar="DIR", type=GivenPath())
 def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: str, folder: Path) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import all_nodes
 from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.lookup import job_on
@@ -31,6 +32,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 @click.option(
     "--assume-dead",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="Assume that the job is not running on this node, which does not answer; may be repeated.",
 )

@@ -7,6 +7,7 @@ from dataclasses import replace
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.nodes_option import all_nodes
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
@@ -38,6 +39,7 @@ _OUTCOMES = {
 @click.option(
     "--assume-dead",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="Assume that this unreachable node is off and stays off; may be repeated.",
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.nodes_option import all_nodes
 from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job_to_stop
@@ -38,6 +39,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 @click.option(
     "--assume-dead",
     multiple=True,
+    callback=all_nodes,
     metavar="NODE",
     help="Assume that the job is not running on this unreachable node; may be repeated.",
 )

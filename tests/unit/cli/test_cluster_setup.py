@@ -136,6 +136,7 @@ def test_writing_again_loses_nothing(cluster: Run, etc: Path) -> None:
     assert "printf '%s\\n' gpu00 |" in cluster("issue", "gpu00=127.0.0.10").out
     refused = cluster("write", "gpu00")
     assert (refused.code, written(etc)) == (3, first) and "gpu[01-03]" in refused.err
+    (etc / "cluster.json").write_text(json.dumps(first | {"spares": ["gpu[02-03]"]}))
     assert cluster("write", "--exclude", "gpu03", "--force").code == 0
     now = written(etc)
     assert (list(now["nodes"]), now["spares"]) == (["gpu01", "gpu02", "gpu00"], ["gpu02"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
 from cw_snapshot.cli.base import user_limits
-from cw_snapshot.coordinator.config import input_files, strict_yaml
+from cw_snapshot.coordinator.config import input_files, node_lists, strict_yaml
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.coordinator.host import slurm_allocation
@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.records.jobs import local
 from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
 from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
-from cw_snapshot.coordinator.schedulers import host_lists
 from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
@@ -50,7 +49,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "nesting": [input_files.MAX_DEPTH],
         "values in a YAML file": [strict_yaml.MAX_VALUES],
         "characters of a job id, snapshot name or label": [MAX_IDENTITY_LENGTH],
-        "hosts in a list": [host_lists.MAX_HOSTS],
+        "hosts in a list": [node_lists.MAX_HOSTS],
         "labels of a job": [local.MAX_LABELS],
         "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
         "groups of a job": [in_c("native/criu_cow/init/init_options.h", "MAX_GROUPS")],

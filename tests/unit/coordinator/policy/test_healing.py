@@ -190,8 +190,8 @@ def test_the_first_format_is_read_after_a_reboot(tmp_path: Path) -> None:
         ("on_node_loss: recover, recover: {failed_gpus: true}, migrate: {on: [nic]}", "failed_gpus needs"),
         ("spares: [a]", "spares: does nothing"),
         (
-            "migrate: {on: [nic]}, spares: [a b]",
-            "spares[0]: is not one node's name; write a list such as [node7, node8]",
+            "migrate: {on: [nic]}, spares: ['n[8-7]']",
+            "spares[0]: is not a list of nodes: '8-7' is not a number or a rising range",
         ),
         ("migrate: {on: [nic], gpu: true}", "no such field here; check its indentation and brackets"),
         ("migrate: {on: [nic], true: [nic]}", 'turned `on` into `true`; write "on" in quotes'),

@@ -108,7 +108,7 @@ def test_mistakes_show_before_a_spare_is_needed(
         return "".join(line for line in examined(tmp_path, fields + more, **keys).log if "warning" in line)
 
     assert warnings(", spares: [c]", spares=["d"]) == ""
-    assert warnings(", spares: [c, 'n[7-8]']") == "j: warning: the spare n[7-8] is not in the cluster file"
+    assert warnings(", spares: [c, 'n[7]']") == "j: warning: the spare n7 is not in the cluster file"
     assert warnings("", spares=["x"]) == "" and "spares: 'x' is not among" in caplog.text
 
 

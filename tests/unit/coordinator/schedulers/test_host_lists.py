@@ -4,11 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.schedulers.host_lists import compress, expand, split
-
-
-def names(text: str) -> list[str]:
-    return [name for element in split(text) for name in expand(element)]
+from cw_snapshot.coordinator.config.node_lists import parse
+from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 
 @pytest.mark.parametrize(
@@ -22,7 +19,7 @@ def names(text: str) -> list[str]:
     ],
 )
 def test_lists(text: str, meant: str) -> None:
-    assert names(text) == meant.split()
+    assert parse(text) == meant.split()
 
 
 @pytest.mark.parametrize(
@@ -30,7 +27,7 @@ def test_lists(text: str, meant: str) -> None:
 )
 def test_lists_that_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"brackets|range|limit"):
-        names(text)
+        parse(text)
 
 
 def test_a_large_cluster_is_one_word() -> None:
@@ -43,4 +40,4 @@ def test_a_large_cluster_is_one_word() -> None:
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.sets(st.text("ab019.-", min_size=1, max_size=4) | st.integers(0, 12).map("n{}".format)))
 def test_a_compressed_list_stands_for_its_names(wanted: set[str]) -> None:
-    assert sorted(names(compress(wanted))) == sorted(wanted)
+    assert sorted(parse(compress(wanted))) == sorted(wanted)
