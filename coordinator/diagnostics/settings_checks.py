@@ -17,7 +17,14 @@ from cw_snapshot.storage.errors import KeyNeededError, RepositoryNotFoundError
 def check_repository(settings: Settings) -> Finding:
     """Open the configured repository with the configured keys. Nothing is written."""
     if (name := repository_name(settings)) is None:
-        return Finding("repository", Severity.OK, "no repository is configured; commands need --repo")
+        if settings.cluster is None:
+            return Finding("repository", Severity.OK, "no repository is configured; commands need --repo")
+        what = "the cluster has no repository configured, so a take without --repo fails"
+        fix = (
+            "set CW_SNAPSHOT_REPOSITORY to a bucket or folder that all nodes reach, "
+            "and run `cw-snapshot repo init`"
+        )
+        return Finding("repository", Severity.WARNING, what, fix=fix)
     try:
         open_repository(settings)
     except KeyNeededError:

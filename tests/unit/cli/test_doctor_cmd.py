@@ -71,6 +71,18 @@ def test_the_settings_are_checked(run: Run, tmp_path: Path, monkeypatch: pytest.
     assert severity == "refusal" and "nodes.json" in what
 
 
+def test_only_a_cluster_needs_a_configured_repository(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cw_snapshot.snapshot.preflight.machine.machine_checks.all_checks", list)
+    monkeypatch.setattr("cw_snapshot.coordinator.diagnostics.settings_checks.check_cluster", lambda _: [])
+    monkeypatch.setattr(doctor_cmd, "find_leftovers", list)
+    monkeypatch.delenv("CW_SNAPSHOT_REPOSITORY")
+    assert run("doctor").code == ExitCode.OK
+    done = run("doctor", "--cluster", str(tmp_path / "cluster.json"))
+    assert done.code == ExitCode.WARNINGS and "repo init" in done.out
+
+
 def test_mistakes_in_the_cluster_file_are_findings(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
