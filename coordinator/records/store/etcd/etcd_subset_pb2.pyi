@@ -167,6 +167,17 @@ class Status(_message.Message):
     errors: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., version: _Optional[str] = ..., database_bytes: _Optional[int] = ..., leader: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class Alarms(_message.Message):
+    __slots__ = ("alarms",)
+    class Alarm(_message.Message):
+        __slots__ = ("kind",)
+        KIND_FIELD_NUMBER: _ClassVar[int]
+        kind: int
+        def __init__(self, kind: _Optional[int] = ...) -> None: ...
+    ALARMS_FIELD_NUMBER: _ClassVar[int]
+    alarms: _containers.RepeatedCompositeFieldContainer[Alarms.Alarm]
+    def __init__(self, alarms: _Optional[_Iterable[_Union[Alarms.Alarm, _Mapping]]] = ...) -> None: ...
+
 class Members(_message.Message):
     __slots__ = ("members",)
     class Member(_message.Message):

@@ -33,6 +33,20 @@ FIRST_COMPACTION_BY = 10_000
 LONGEST_HISTORY = 1_000_000
 """In revisions. etcd does not say whether it compacts, so only its history shows that it does not."""
 _GUIDE = "docs/guides/etcd.md"
+_RIGHTS = "authentication"
+_HISTORY = "compaction"
+_MEMBERS = "list of members"
+_SPACE = "free space"
+_ALARMS = "alarms"
+_BY_HAND = {
+    _RIGHTS: "`etcdctl role get cw-snapshot`",
+    _HISTORY: "`etcdctl endpoint status`",
+    _MEMBERS: "`etcdctl member list`",
+    _SPACE: "`etcdctl endpoint status`",
+    _ALARMS: "`etcdctl alarm list`",
+}
+_ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
+"""etcd's enum AlarmType (api/etcdserverpb/rpc.proto)."""
 _METRIC = re.compile(r"^(etcd_\w+(?:\{.*\})?) ([\d.e+]+)$", re.MULTILINE)
 
 
@@ -59,6 +73,8 @@ class EtcdFacts:
     """Whether our certificate is refused outside our prefix."""
     long_history: int = 0
     """The number of revisions that etcd is known to keep, if that is too many."""
+    unchecked: Mapping[str, str] = field(default_factory=dict)
+    """The checks that could not be made, and why. The fields about them have only their defaults."""
 
 
 async def examine(client: EtcdClient) -> EtcdFacts:
@@ -76,26 +92,32 @@ async def examine(client: EtcdClient) -> EtcdFacts:
     facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in up.values()}))
     endpoint, header = next(iter(up.items()))
     probe = _Probe(client, endpoint)
-    with suppress(ClusterStoreUnreachableError):  # what was learnt until then is worth showing
+    unchecked = [_RIGHTS, _HISTORY, _MEMBERS, _SPACE, _ALARMS]
+    why = "etcd did not tell our certificate"
+    try:
         facts = replace(facts, confined=await probe.is_confined())
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
+        unchecked.remove(_RIGHTS)
         facts = replace(facts, long_history=await probe.long_history(inside.key, header.revision))
+        unchecked.remove(_HISTORY)
         if members := await probe.optional("Cluster/MemberList", api.Members):
             facts = replace(facts, voters=sum(not member.learner for member in members.members))
+            unchecked.remove(_MEMBERS)
         metrics = await asyncio.to_thread(_metrics, client, endpoint)
         facts = replace(facts, quota=int(metrics.get("etcd_server_quota_backend_bytes", 0)) or DEFAULT_QUOTA)
         if status := await probe.optional("Maintenance/Status", api.Status):
-            return replace(
-                facts,
-                leader=next((one for one in up if up[one].member == status.leader), ""),
-                database_bytes=status.database_bytes,
-                alarms=frozenset(re.findall(r"alarm:(\w+)", " ".join(status.errors))),
-            )
-        raised = " ".join(name for name, value in metrics.items() if value and "_server_alarms{" in name)
-        size = metrics.get("etcd_mvcc_db_total_size_in_bytes")
-        alarms = frozenset(re.findall(r'alarm_type="(\w+)"', raised))
-        facts = replace(facts, database_bytes=None if size is None else int(size), alarms=alarms)
-    return facts
+            leader = next((one for one in up if up[one].member == status.leader), "")
+            facts = replace(facts, leader=leader, database_bytes=status.database_bytes)
+        elif (size := metrics.get("etcd_mvcc_db_total_size_in_bytes")) is not None:
+            facts = replace(facts, database_bytes=int(size))
+        if metrics and facts.database_bytes is not None:
+            unchecked.remove(_SPACE)
+        if (alarms := await probe.alarms(status, metrics)) is not None:
+            facts = replace(facts, alarms=alarms)
+            unchecked.remove(_ALARMS)
+    except ClusterStoreUnreachableError:  # what was learnt until then is worth showing
+        why = f"the member at {endpoint} did not answer every question"
+    return replace(facts, unchecked=dict.fromkeys(unchecked, why))
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +138,19 @@ class _Probe:
         with suppress(ClusterStoreDeniedError):
             return await self.ask(method, api.Empty(), answer)
         return None
+
+    async def alarms(self, status: api.Status | None, metrics: Mapping[str, float]) -> frozenset[str] | None:
+        """Return the alarms that are raised, or None if etcd does not tell.
+
+        The status is preferred, since Maintenance/Alarm goes through etcd's log as a write does. The metrics
+        can show an alarm, but never that there is none: etcd 3.5 has no metric for alarms.
+        """
+        if status is not None:
+            return frozenset(re.findall(r"alarm:(\w+)", " ".join(status.errors)))
+        if listed := await self.optional("Maintenance/Alarm", api.Alarms):
+            return frozenset(_ALARM_NAMES.get(one.kind, str(one.kind)) for one in listed.alarms if one.kind)
+        raised = " ".join(name for name, value in metrics.items() if value and "_server_alarms{" in name)
+        return frozenset(re.findall(r'alarm_type="(\w+)"', raised)) or None
 
     async def is_confined(self) -> bool:
         try:
@@ -179,6 +214,10 @@ def _warnings(facts: EtcdFacts) -> list[str]:
     found = [
         f"The member at {endpoint} can't be used: {short_reason(why)}. Bring it back before another fails."
         for endpoint, why in facts.down.items()
+    ]
+    found += [
+        f"Not checked: etcd's {check}, since {why}. Run {_BY_HAND[check]} as etcd's root user."
+        for check, why in facts.unchecked.items()
     ]
     if facts.voters is not None and facts.voters > len(facts.endpoints):
         found.append(

@@ -238,6 +238,33 @@ def test_only_the_coordinators_certificate_may_use_the_prefix(etcd: EmptyEtcd, t
     assert etcd.store().get(KEY) is None
 
 
+def deny(monkeypatch: pytest.MonkeyPatch, *methods: str, silent: bool = False) -> None:
+    """Make etcd refuse these calls, as later versions do for all users but root; or not answer them."""
+    attempt = client.EtcdClient.attempt
+
+    async def refusing(self: client.EtcdClient, endpoint: str, method: str, *rest):
+        if method not in methods:
+            return await attempt(self, endpoint, method, *rest)
+        if silent:
+            return "no answer"
+        raise ClusterStoreDeniedError(store="etcd", why="permission denied")
+
+    monkeypatch.setattr(client.EtcdClient, "attempt", refusing)
+
+
+def test_a_check_that_could_not_be_made_is_a_warning(etcd: EmptyEtcd, monkeypatch) -> None:
+    def unchecked() -> list[str]:
+        return [line.removeprefix("Not checked: etcd's ").split(",")[0] for line in store.health().warnings]
+
+    store = etcd.store()
+    deny(monkeypatch, "Maintenance/Status")
+    assert unchecked() == []
+    deny(monkeypatch, "Maintenance/Alarm")
+    assert unchecked() == ["alarms"]
+    deny(monkeypatch, "Cluster/MemberList", silent=True)
+    assert unchecked() == ["list of members", "free space", "alarms"]
+
+
 def test_a_small_etcd_without_authentication(tmp_path: Path) -> None:
     options = ["--quota-backend-bytes=2097152", "--max-request-bytes=500000", "--backend-batch-limit=1"]
     with running_etcd(tmp_path, options=options, authentication=False) as server:
@@ -256,6 +283,9 @@ def test_a_small_etcd_without_authentication(tmp_path: Path) -> None:
         assert store.get(KEY)
         eventually("the alarm shows", lambda: "NOSPACE" in "".join(store.health().failures), pause=0.2)
         assert not store.health().usable
+        with pytest.MonkeyPatch.context() as patch:
+            deny(patch, "Maintenance/Status")
+            assert "NOSPACE" in "".join(store.health().failures)
 
         revision = json.loads(server.control("get", "x", "-w", "json"))["header"]["revision"]
         for words in (f"compact --physical {revision}", "defrag --cluster", "alarm disarm"):
