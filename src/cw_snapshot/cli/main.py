@@ -35,16 +35,16 @@ SECTIONS = {
         "pin": "protect snapshots from deletion",
         "unpin": "let rules and `rm` delete snapshots again",
         "rm": "delete snapshots",
-        "policy": "take snapshots automatically",
     },
     "Cluster": {
+        "policy": "heal jobs when nodes fail; take snapshots on a schedule",
         "migrate": "migrate a running job's ranks to other nodes",
         "settle": "finish an interrupted migration",
         "recover": "bring a job back after a node has died",
         "links": "show a job's network links and slow ranks",
-        "network": "test links; locate the plugins for NCCL",
+        "network": "probe the network and name faulty links; test bandwidth",
         "goodput": "simulate what failures cost a fleet",
-        "cluster": "set up and maintain a cluster",
+        "cluster": "set up a cluster, show its state, and drain nodes",
         "agent": "run this node's daemon",
         "kubernetes-peers": "connect the agents of a Kubernetes cluster",
         "lab": "run a virtual cluster on this machine",
@@ -61,14 +61,17 @@ SECTIONS = {
         "report": "bundle an operation's diagnostics for a bug report",
     },
     "Setup": {
-        "doctor": "check this machine",
+        "doctor": "check this machine, its repository and its cluster",
+        "settings": "print the settings in force, and where each comes from",
         "gpu-check": "find out what works on this machine's GPUs",
         "setup-criu": "install criu after `pip install`",
         "completion": "print a shell's completion script",
     },
 }
-"""The commands as `--help` lists them. Each `NAME` lives in `NAME_cmd.py`."""
+"""The commands under their headings. Each `NAME` lives in `NAME_cmd.py`."""
 COMMANDS = {name: summary for section in SECTIONS.values() for name, summary in section.items()}
+UNLISTED = ("settle", "gpu-back", "kubernetes-peers", "setup-criu")
+"""The commands that `--help` leaves out: a message or a manifest names each of them when it is needed."""
 
 
 class CommandInterruptedError(CwError):
@@ -89,7 +92,13 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 @click.group(
     cls=LazyGroup,
     sections=SECTIONS,
+    unlisted=UNLISTED,
     suggestions={
+        "snapshots": "list",
+        "checkpoints": "list",
+        "heal": "policy run",
+        "probe": "network probe",
+        "drain": "cluster drain",
         "snapshot": "take",
         "checkpoint": "take",
         "jobs": "ps",
@@ -111,8 +120,15 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 def main() -> None:
     """Transparent snapshots of running training jobs.
 
-    Take a snapshot while the job runs: the job needs no changes, and pauses for milliseconds, or for seconds
-    if it uses GPUs. Restore it later at exactly the same step.
+    \b
+    cw-snapshot repo init                               # once
+    cw-snapshot run --job-id demo -- python3 train.py
+    cw-snapshot take demo --stop                        # save the job, and end it
+    cw-snapshot restore demo                            # go on at the same step
+    cw-snapshot policy run policy.yaml                  # heal jobs when nodes fail
+    cw-snapshot network probe                           # name faulty links
+
+    The job needs no changes. A take pauses the job for milliseconds, or for seconds if the job uses GPUs.
     """
 
 

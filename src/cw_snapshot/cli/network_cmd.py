@@ -60,7 +60,7 @@ def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callabl
 
 @click.group("network", cls=CommandGroup)
 def network_command() -> None:
-    """Test the links between nodes, disable NICs, and locate the plugins for NCCL.
+    """Probe the network for faulty links, test bandwidth, disable NICs, and locate the plugins for NCCL.
 
     `cw-snapshot links JOB` shows the links that a running job uses.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from cw_snapshot.cli.main import COMMANDS, main
+from cw_snapshot.cli.main import COMMANDS, UNLISTED, main
 from tests.support.cli.help import NAMES
 
 
@@ -26,8 +26,15 @@ def test_the_list_of_commands() -> None:
     done = CliRunner().invoke(main, ["--help"])
     assert done.exit_code == 0
     for name, text in COMMANDS.items():
-        assert name in done.output
-        assert text in done.output
+        assert (f"\n  {name} " in done.output) == (text in done.output) == (name not in UNLISTED)
+    assert done.output.index("cw-snapshot take demo") < done.output.index("Options:")
+    assert "heal" in COMMANDS["policy"] and "probe" in COMMANDS["network"]
+
+
+@pytest.mark.parametrize("group", ["", "network", "cluster", "lab", "policy", "repo", "repo key", "weights"])
+def test_no_summary_is_cut_off(group: str) -> None:
+    text = CliRunner().invoke(main, [*group.split(), "--help"], terminal_width=60).output
+    assert [line for line in text.split("Options:")[1].splitlines() if line.endswith("...")] == []
 
 
 def test_own_options_come_first() -> None:

@@ -77,7 +77,13 @@ def test_former_modes_are_hidden(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("word", "meant"),
-    [("prune", "repo prune"), ("snapshot", "take"), ("checkpoint", "take"), ("restor", "restore")],
+    [
+        ("prune", "repo prune"),
+        ("snapshot", "take"),
+        ("snapshots", "list"),
+        ("checkpoint", "take"),
+        ("restor", "restore"),
+    ],
 )
 def test_suggestions(run: Run, word: str, meant: str) -> None:
     done = run(word, "llama")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Mapping
+import sys
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import click
@@ -19,11 +20,25 @@ class CommandGroup(click.Group):
 
     def summaries(self) -> Mapping[str, str]:
         """Return the name and a one-line summary of each command that is not hidden."""
-        return {n: one.get_short_help_str(limit=120) for n, one in self.commands.items() if not one.hidden}
+        return {n: one.get_short_help_str(sys.maxsize) for n, one in self.commands.items() if not one.hidden}
 
     def sections(self) -> Mapping[str, Mapping[str, str]]:
-        """Return the :meth:`summaries` under the headings that the help shows."""
+        """Return the :meth:`summaries` under their headings."""
         return {"Commands": self.summaries()}
+
+    def unlisted(self) -> Collection[str]:
+        """Return the commands that `--help` leaves out. The reference and the man pages still have them."""
+        return ()
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        # click.Group would cut each summary off at the end of its line.
+        width = max(len(name) for name in self.summaries() if name not in self.unlisted())
+        for title, commands in self.sections().items():
+            rows = [
+                (name.ljust(width), text) for name, text in commands.items() if name not in self.unlisted()
+            ]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         # click.Group would import every command.
@@ -40,6 +55,7 @@ class LazyGroup(CommandGroup):
         the attribute `NAME_command` of the module `NAME_cmd`.
     :param prefix: the prefix of the module names.
     :param suggestions: words that users try as commands, each with the command that they mean.
+    :param unlisted: commands of `sections` that `--help` leaves out.
     """
 
     def __init__(
@@ -48,16 +64,21 @@ class LazyGroup(CommandGroup):
         sections: Mapping[str, Mapping[str, str]],
         prefix: str = "",
         suggestions: Mapping[str, str] | None = None,
+        unlisted: Collection[str] = (),
         **options: Any,
     ) -> None:
         super().__init__(*words, **options)
         self._sections, self._prefix, self._suggestions = sections, prefix, suggestions or {}
+        self._unlisted = unlisted
 
     def summaries(self) -> Mapping[str, str]:
         return {name: text for section in self._sections.values() for name, text in section.items()}
 
     def sections(self) -> Mapping[str, Mapping[str, str]]:
         return self._sections
+
+    def unlisted(self) -> Collection[str]:
+        return self._unlisted
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.summaries())
@@ -81,9 +102,3 @@ class LazyGroup(CommandGroup):
                 meant = self._suggestions.get(close[0], close[0])
                 ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
         return super().resolve_command(ctx, args)
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, self.summaries()))
-        for title, commands in self._sections.items():
-            with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), text) for name, text in commands.items()])
