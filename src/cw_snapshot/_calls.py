@@ -74,22 +74,21 @@ def restore(
 ) -> RestoreReport:
     """Resume a job from a snapshot, like `cw-snapshot restore`. Returns when the job runs.
 
-    :param snapshot: an id or a unique prefix of one, a name, or `latest:JOB`.
+    :param snapshot: an id or a unique prefix of one, a name, or a job (`JOB` or `latest:JOB`).
     :param nodes: restore on these nodes of the cluster; None for this machine.
     :param files: what to do with writable files that have changed; None refuses the restore.
     :param redirect_to: instead of `files`, give the job copies in this folder.
     :param assume_dead: unreachable nodes on which the job is known not to run.
     :raises CwError: the restore was refused or has failed.
     """
-    if isinstance(nodes, str) or isinstance(assume_dead, str):
-        raise TypeError("nodes and assume_dead take lists of names, not a string")
+    _refuse_strings(nodes=nodes)
     if files and redirect_to is not None:
         raise UsageError(what="give either files or redirect_to")
     words = _values(
-        nodes=None if nodes is None else ",".join(nodes),
+        nodes=_joined(nodes),
         files=files if redirect_to is None else f"redirect={os.fspath(redirect_to)}",
     )
-    words += [f"--assume-dead={node}" for node in assume_dead]
+    words += _assumed_dead(assume_dead)
     token = snapshot.snapshot if isinstance(snapshot, Snapshot) else snapshot
     return cast("RestoreReport", _call("restore", words, token, settings))
 
@@ -119,16 +118,132 @@ def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
     return [_row(Job, one, "started") for one in (*document["jobs"], *document["cluster_jobs"])]
 
 
+def run(
+    command: Sequence[str],
+    *,
+    job_id: str | None = None,
+    nodes: Sequence[str] | None = None,
+    nproc_per_node: int | None = None,
+    labels: Mapping[str, str] | None = None,
+    user: str | None = None,
+    gpu: bool = False,
+    same_step: bool = False,
+    **settings: Unpack[Options],
+) -> dict[str, Any]:
+    """Start a job in the caller's folder and environment, like `cw-snapshot run`. Returns the document `run`
+    when the job runs.
+
+    :param nodes: start on these nodes of the cluster; None for this machine.
+    :raises CwError: the job was refused, or could not start.
+    """
+    _refuse_strings(command=command, nodes=nodes)
+    words = _flags(gpu=gpu, same_step=same_step)
+    words += _values(job_id=job_id, nodes=_joined(nodes), nproc_per_node=nproc_per_node, user=user)
+    words += [f"--label={name}={value}" for name, value in (labels or {}).items()]
+    return dict(_call("run", [*words, "--", *command], None, settings))
+
+
+def stop(job: str | Job, *, assume_dead: Sequence[str] = (), **settings: Unpack[Options]) -> dict[str, Any]:
+    """Stop a job, like `cw-snapshot stop`. Returns the document `stop` when the job has ended.
+
+    :param assume_dead: unreachable nodes on which the job is known not to run.
+    :raises CwError: the job is unknown, or may still run.
+    """
+    return dict(_call("stop", _assumed_dead(assume_dead), _id(job), settings))
+
+
+def migrate(
+    job: str | Job,
+    *,
+    sources: Sequence[str],
+    destinations: Sequence[str] | None = None,
+    gpu: bool = False,
+    force: bool = False,
+    plan: bool = False,
+    **settings: Unpack[Options],
+) -> dict[str, Any]:
+    """Migrate a job's ranks off the nodes `sources`, like `cw-snapshot migrate`. Returns the document
+    `migrate`.
+
+    :param destinations: a node for each source; None to use spares.
+    :param plan: only report what would happen.
+    :raises CwError: its `exit_code` says what became of the job.
+    """
+    _refuse_strings(sources=sources, destinations=destinations)
+    words = _flags(gpu=gpu, force=force, plan=plan)
+    words += _values(**{"from": _joined(sources), "to": _joined(destinations)})
+    return dict(_call("migrate", words, _id(job), settings))
+
+
+def recover(
+    job: str | Job,
+    *,
+    spares: Sequence[str] | None = None,
+    assume_dead: Sequence[str] = (),
+    plan: bool = False,
+    **settings: Unpack[Options],
+) -> dict[str, Any]:
+    """Bring a job back after a node has died, like `cw-snapshot recover`. Returns the document `recover`.
+
+    :param spares: the nodes that replace the lost nodes; None for the cluster's spares.
+    :param assume_dead: unreachable nodes on which the job is known not to run.
+    :param plan: only report what would happen.
+    :raises CwError: the recovery was refused or has failed.
+    """
+    _refuse_strings(spares=spares)
+    words = _flags(plan=plan) + _values(spares=_joined(spares)) + _assumed_dead(assume_dead)
+    return dict(_call("recover", words, _id(job), settings))
+
+
+def drain(nodes: Sequence[str], *, reason: str | None = None, **settings: Unpack[Options]) -> dict[str, Any]:
+    """Take nodes out of service, like `cw-snapshot cluster drain`. Returns the document `cluster-drain` at
+    once; a policy then migrates the nodes' jobs.
+
+    :raises CwError: a node is unknown, or the drain could not be recorded.
+    """
+    _refuse_strings(nodes=nodes)
+    return dict(_call("cluster drain", _values(reason=reason), _joined(nodes), settings))
+
+
+def cluster_status(**settings: Unpack[Options]) -> dict[str, Any]:
+    """Return the document `cluster-status`: nodes, free spares, each job's work at risk, and the outages.
+    Its list `unread` names what could not be checked.
+
+    :raises CwError: the state directory can't be read.
+    """
+    return dict(_call("cluster status", [], None, settings))
+
+
+def _refuse_strings(**lists: Sequence[str] | None) -> None:
+    """Raise `TypeError` for a string, which would otherwise be taken as a list of its letters."""
+    for name, value in lists.items():
+        if isinstance(value, str):
+            raise TypeError(f"{name} takes a list, not a string")
+
+
+def _joined(nodes: Sequence[str] | None) -> str | None:
+    return None if nodes is None else ",".join(nodes)
+
+
+def _assumed_dead(nodes: Sequence[str]) -> list[str]:
+    _refuse_strings(assume_dead=nodes)
+    return [f"--assume-dead={node}" for node in nodes]
+
+
 def _id(job: str | Job | None) -> str | None:
     return job.id if isinstance(job, Job) else job
 
 
+def _option(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
 def _flags(**flags: bool) -> list[str]:
-    return [f"--{name}" for name, given in flags.items() if given]
+    return [_option(name) for name, given in flags.items() if given]
 
 
 def _values(**values: object) -> list[str]:
-    return [f"--{name}={value}" for name, value in values.items() if value is not None]
+    return [f"{_option(name)}={value}" for name, value in values.items() if value is not None]
 
 
 def _row(kind: type[_Row], document: Mapping[str, Any], time: str) -> _Row:
@@ -141,7 +256,9 @@ def _environment(settings: Options) -> dict[str, str]:
     """Return the environment for the child process that runs a command, with the call's settings as
     CW_SNAPSHOT_* variables. On a command line, any user could read them.
     """
-    found = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # see cli/entry.py
+    found = dict(os.environ)
+    if "OPENBLAS_NUM_THREADS" not in found:  # as in cli/entry.py, so that no job inherits the limit
+        found |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
     for name, value in settings.items():
         if name not in Options.__annotations__:
             raise TypeError(f"unexpected keyword argument {name!r}")
@@ -162,7 +279,7 @@ def _memory_file() -> BinaryIO:
 
 
 def _call(command: str, options: list[str], argument: str | None, settings: Options) -> Any:
-    words = [command, "--json", *options, *([] if argument is None else ["--", argument])]
+    words = [*command.split(), "--json", *options, *([] if argument is None else ["--", argument])]
     with _memory_file() as answer, _memory_file() as messages:
         child = subprocess.Popen(
             [sys.executable, "-I", "-m", "cw_snapshot._child", *words],

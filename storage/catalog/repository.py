@@ -309,12 +309,13 @@ class Repository:
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             return list(pool.map(read, refs))
 
-    def find(self, token: str) -> SnapshotRef:
-        """Return the snapshot that `token` names: an id, a name, `latest:JOB[@OWNER]`, or an id prefix.
+    def find(self, token: str, *, by_job: bool = True) -> SnapshotRef:
+        """Return the snapshot that `token` names: an id, a name, an id prefix, or `[latest:]JOB[@OWNER]`.
 
-        A whole id or name wins over a prefix of another id. The latest is the newest that is not marked as
-        bad; if all are, the newest.
+        A whole id or name wins over a prefix of another id, and all three win over a job's name. A job stands
+        for its latest snapshot: the newest that is not marked as bad; if all are, the newest.
 
+        :param by_job: False to accept a job only with `latest:`.
         :raises SnapshotNotFoundError: it names none.
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
         :raises SeveralOwnersError: as :meth:`history_for`.
@@ -329,6 +330,8 @@ class Repository:
             found = [commit.ref for commit in commits if commit.name == token]
         if not found and token:
             found = [ref for ref in refs if ref.snapshot.startswith(token)]
+        if not found and by_job and any(ref.job == token.partition("@")[0] for ref in refs):
+            return self._latest(LATEST + token)
         if not found:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
         if len(found) > 1:

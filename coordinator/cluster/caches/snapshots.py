@@ -109,12 +109,12 @@ class CachedSnapshots:
 
     def find(self, repository: Repository, token: str) -> SnapshotRef:
         """Resolve a snapshot's name or id among the durable snapshots, and failing that among the recoverable
-        ones.
+        ones. A job's bare name is not accepted: whoever types `rm JOB` may mean `rm-job JOB`.
 
         :raises BusyError: its take may still commit it.
         """
         try:
-            return repository.find(token)
+            return repository.find(token, by_job=False)
         except SnapshotNotFoundError:
             cached_commits = self.recoverable(repository, ())
             found = [

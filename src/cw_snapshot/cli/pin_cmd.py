@@ -15,7 +15,7 @@ from cw_snapshot.errors import ExitCode
 def pin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
     """Pin snapshots: `repo prune` keeps them whatever its rules say, and `rm` refuses to delete them.
 
-    SNAP is an id, a unique prefix of one, a name, or latest:JOB.
+    SNAP is an id, a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot.
     """
     from cw_snapshot.storage.catalog.pins import pin
 

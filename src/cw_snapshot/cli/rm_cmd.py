@@ -35,7 +35,7 @@ def rm_command(
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, or latest:JOB.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
-    frees it. `rm-job` removes an ended job and its logs.
+    frees it. A job's name alone is refused here; `rm-job` removes an ended job and its logs.
     """
     if bool(jobs) == bool(snapshots) or (jobs and force):
         raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")

@@ -21,6 +21,11 @@ def test_rm(run: Run, snapshot: str) -> None:
     assert run("list", "--json").json["snapshots"] == []
 
 
+def test_a_jobs_name_shows_a_snapshot_but_deletes_none(run: Run, snapshot: str) -> None:
+    assert run("rm", "llama").code == 6
+    assert snapshot in run("show", "llama").out
+
+
 def test_one_named_twice(run: Run, snapshot: str) -> None:
     assert run("rm", "best", snapshot, "latest:llama", "--json").json["deleted"] == [f"llama/{snapshot}"]
 

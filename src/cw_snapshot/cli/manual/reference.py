@@ -53,7 +53,8 @@ def _commands_page(main: CommandGroup, root: click.Context) -> Iterator[str]:
     yield (
         "`cw-snapshot COMMAND --help` and the man pages show the same texts. Every command can exit with 0, "
         "1, 2 and 9; see [exit codes](errors.md#exit-codes). SNAP is a snapshot's id, a unique prefix of "
-        "one, its name, or `latest:JOB`. [Settings](#settings) explains the options that commands share."
+        "one, its name, or a job (`JOB` or `latest:JOB`) for its latest snapshot; `rm` needs `latest:JOB`. "
+        "[Settings](#settings) explains the options that commands share."
     )
     yield _table(
         ("group", "command", "what it does"),

@@ -195,6 +195,17 @@ def test_find(repository: Repository) -> None:
     assert repository.find("2026") == three, "a whole name wins over the beginning of ids"
 
 
+def test_a_job_stands_for_its_latest_snapshot_unless_anything_else_matches(repository: Repository) -> None:
+    named = commit(repository, "a", NOON, name="b")
+    newest = commit(repository, "a", NOON + timedelta(seconds=1))
+    commit(repository, "b", NOON)
+    commit(repository, "2027", NOON)
+    by_prefix = commit(repository, "c", NOON + timedelta(days=40))
+    assert repository.find("a") == repository.find("a@root") == newest
+    assert repository.find("b") == named
+    assert repository.find("2027") == by_prefix
+
+
 def test_find_what_is_not_there(repository: Repository) -> None:
     commit(repository)
     for token in ("", "nothing", "latest:other", "20270101T000000Z-00000000", "latest", "../config", "*"):
