@@ -389,6 +389,16 @@ def load_settings(
     environment: Mapping[str, str], overrides: Mapping[str, Any], config: Path | None = None
 ) -> Settings:
     """Read the configuration file, then override it with the environment and the flags."""
+    values = given_settings(environment, overrides, config)
+    return Settings(**_parse_all({"audit_socket": ("/dev/log", "the default"), **values}))
+
+
+def given_settings(
+    environment: Mapping[str, str], overrides: Mapping[str, Any], config: Path | None = None
+) -> dict[str, tuple[Any, str]]:
+    """Return the unparsed value of each setting that is given anywhere, with the line of the file, the
+    variable or the flag that wins.
+    """
     path = config or _config_file(environment)
     required = config is not None or "CW_SNAPSHOT_CONFIG" in environment
     values = _read_config(path, required=required)
@@ -397,7 +407,7 @@ def load_settings(
         if variable in environment:
             values[known.name] = environment[variable], variable
     values |= {name: (value, _flag(name)) for name, value in overrides.items() if value is not None}
-    return Settings(**_parse_all({"audit_socket": ("/dev/log", "the default"), **values}))
+    return values
 
 
 def with_container_strictness(settings: Settings, environment: Mapping[str, str]) -> Settings:

@@ -19,14 +19,31 @@ __all__ = [
     "Snapshot",
     "SnapshotNotFoundError",
     "TakeReport",
+    "cluster_status",
+    "drain",
     "jobs",
+    "migrate",
+    "recover",
     "restore",
+    "run",
     "snapshots",
+    "stop",
     "take",
 ]
 
 _HOMES = {
-    "_calls": ("jobs", "restore", "snapshots", "take"),
+    "_calls": (
+        "cluster_status",
+        "drain",
+        "jobs",
+        "migrate",
+        "recover",
+        "restore",
+        "run",
+        "snapshots",
+        "stop",
+        "take",
+    ),
     "_types": ("Job", "Options", "Snapshot"),
     "coordinator.operations.reports": ("RestoreReport", "TakeReport"),
     "errors": ("CwError", "ExitCode"),
@@ -35,7 +52,18 @@ _HOMES = {
 }
 
 if TYPE_CHECKING:
-    from cw_snapshot._calls import jobs, restore, snapshots, take
+    from cw_snapshot._calls import (
+        cluster_status,
+        drain,
+        jobs,
+        migrate,
+        recover,
+        restore,
+        run,
+        snapshots,
+        stop,
+        take,
+    )
     from cw_snapshot._types import Job, Options, Snapshot
     from cw_snapshot.coordinator.operations.reports import RestoreReport, TakeReport
     from cw_snapshot.errors import CwError, ExitCode

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import cw_snapshot as cw
 from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
 from cw_snapshot.coordinator.config.settings import Settings
 
@@ -58,3 +59,23 @@ def test_the_plan_of_a_restore_has_the_notes_of_its_run(engine, make_lab):
     planned = engine.ok(*words, "--plan").err.splitlines()
     notes = [line for line in engine.ok(*words).err.splitlines() if line.startswith("note:")]
     assert notes and set(notes) <= set(planned)
+
+
+@pytest.mark.slow
+def test_a_control_plane_uses_the_python_api(engine, make_lab, monkeypatch):
+    lab = make_lab(nodes=4, nics=1)
+    where = {"state_dir": engine.state, "repository": engine.repository, "cluster": lab.cluster_file}
+    monkeypatch.chdir(engine.folder)
+    monkeypatch.delenv("OPENBLAS_NUM_THREADS", raising=False)
+    command = ["sh", "-c", "echo limit=$OPENBLAS_NUM_THREADS >limit; exec sleep 1000"]
+    assert cw.run(command, job_id="train", nodes=["n1", "n2"], labels={"a": "b"}, **where)["job"] == "train"
+    assert cw.drain(["n2"], reason="fan", **where)["drained"] == {"n2": "fan"}
+    cw.migrate("train", sources=["n2"], destinations=["n3"], max_pause="60s", **where)
+    cw.take("train", max_pause="60s", **where)
+    engine.ok("lab", "kill", "--lab", lab.plan.name, "n3")
+    assert [outage["nodes"] for outage in cw.cluster_status(**where)["down"]] == [["n3"]]
+    assert cw.recover("train", spares=["n4"], **where)["lost_nodes"] == ["n3"]
+    assert [(job.nodes, job.labels["a"]) for job in cw.jobs(**where)] == [(["n1", "n4"], "b")]
+    cw.stop("train", **where)
+    assert cw.jobs(**where) == []
+    assert (engine.folder / "limit").read_text() == "limit=\n", "the job has the caller's environment"

@@ -137,7 +137,7 @@ UNRECORDED = {
     "network test, network probe, network plugin-path, goodput": "they touch no job and no snapshot",
     "gpu-check": "it touches only jobs and snapshots of its own, in a temporary folder",
     "network audit": "it touches no job and no snapshot",
-    "doctor, completion, policy check, policy explain": "they touch no job and no snapshot",
+    "doctor, settings, completion, policy check, policy explain": "they touch no job and no snapshot",
     "agent, policy run": "each thing that they do has its own line",
     "setup-criu, kubernetes-peers, lab": "they set up a machine, which has no trail yet",
 }
