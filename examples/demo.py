@@ -54,9 +54,10 @@ class Demo:
         }
 
     def command(self, *words: str, show: bool = True) -> Any:
-        """Run a command of cw-snapshot, shown without `--json`; returns what it printed."""
+        """Run a command of cw-snapshot, shown without `--json` and folders; returns what it printed."""
         if show:
-            print("$ cw-snapshot", *(w for w in words if w != "--json"), flush=True)
+            shown = [Path(word).name if word.startswith("/") else word for word in words if word != "--json"]
+            print("$ cw-snapshot", *shown, flush=True)
         done = subprocess.run(
             [BIN / "cw-snapshot", *words],
             env=self.environment,
@@ -201,7 +202,10 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
     shown = [*both[:2], *both[len(both) // 2 : len(both) // 2 + 2], *sorted(after)[-1:]]
     print(f"\n{'rank':>4} {'step':>5}  {'undisturbed':22} {'taken, killed':22} {'restored':22}")
     for key in shown:
-        row = [losses.get(key, "") for losses in (reference, before, after)]
+        # repr() has the fewest digits that tell two floats apart, so equal texts still mean equal bits.
+        row = [
+            repr(float.fromhex(losses[key])) if key in losses else "" for losses in (reference, before, after)
+        ]
         print(f"{key[0]:>4} {key[1]:>5}  {row[0]:22} {row[1]:22} {row[2]:22}")
     return sum(reference.get(k) != v for losses in (before, after) for k, v in losses.items())
 
@@ -210,7 +214,7 @@ def lose_a_node(demo: Demo, out: Path, step: int) -> None:
     demo.wait(f"step {step}", out, lambda: demo.step(out) >= step)
     print("\n-- one node dies: the other has the newest weights, so the job skips to the step of the death")
     demo.destroy("n4")
-    print(said := demo.command("recover", JOB, "--to", "n2", "--assume-dead", "n4"), end="")
+    print(said := demo.command("recover", JOB, "--spares", "n2", "--assume-dead", "n4"), end="")
     if "  0 steps lost" not in said:
         raise DemoError("the recovery has lost steps")
 
