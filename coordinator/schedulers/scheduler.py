@@ -16,7 +16,7 @@ class NoSparesError(CwError):
     """Job {job} needs more spare nodes than there are: {count} needed, {found} found.
 
     Fix: free or add a node and start its agent, or name nodes with `recover --spares` or `migrate --to`;
-    see docs/guides/failures.md.
+    see docs/guides/healing.md.
     """
 
     code = "no-spares"

@@ -38,11 +38,11 @@ WITHOUT_SLURM = (
 _FIXES = {
     "allocate failed: Requested operation not supported": (
         "add permit_job_expansion to SchedulerParameters in slurm.conf, or give jobs an idle node of their "
-        "own; see docs/guides/failures.md."
+        "own; see docs/guides/healing.md."
     ),
     "Unable to allocate": (
         "free a node of the job's partition, or raise the setting `spare_timeout`; "
-        "see docs/guides/failures.md."
+        "see docs/guides/healing.md."
     ),
 }
 _T = TypeVar("_T")
@@ -156,7 +156,7 @@ def check_expansion(target: SlurmJob) -> None:
             evidence=[why, "SelectType is select/cons_tres", "nothing was queued or preempted"],
             fix="give the allocation a spare of its own: ask Slurm for one node more than you pass to "
             f"--nodes. For now, `scontrol requeue {target.number}` resumes the job from its newest durable "
-            "snapshot; see docs/guides/failures.md.",
+            "snapshot; see docs/guides/healing.md.",
         )
 
 

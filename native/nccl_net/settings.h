@@ -1,4 +1,4 @@
-// Settings from the environment. docs/guides/network.md has the table for users.
+// Settings from the environment. docs/reference/network.md has the table for users.
 #pragma once
 
 #include <atomic>

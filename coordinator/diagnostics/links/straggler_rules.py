@@ -152,7 +152,7 @@ def find_straggler(groups: Sequence[CommunicatorTimes], lanes: Sequence[LaneStat
 
 def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
     if not groups:
-        return unknown("no rank reports collectives: set NCCL_PROFILER_PLUGIN (docs/guides/network.md)")
+        return unknown("no rank reports collectives: set NCCL_PROFILER_PLUGIN (docs/guides/fabric.md)")
     for group in groups:
         if len(group.marks) != group.size:
             return unknown(f"{len(group.marks)} processes report for a communicator of {group.size} ranks")

@@ -263,7 +263,7 @@ class RecoverConfig(_Section):
 
 
 class MigrateConfig(_Section):
-    """When a job is migrated away from a node. docs/guides/failures.md explains the health signals."""
+    """When a job is migrated away from a node. docs/reference/policy-file.md explains the health signals."""
 
     on: list[HealthSignal] = Field(min_length=1)
     per_hour: Annotated[int, Field(ge=0, le=1000)] = 2

@@ -1,4 +1,4 @@
-// The RDMA transport's settings from the environment. docs/guides/rdma.md has the table for users.
+// The RDMA transport's settings from the environment. docs/reference/network.md has the table for users.
 #pragma once
 
 #include <array>

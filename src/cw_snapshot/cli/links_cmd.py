@@ -77,7 +77,7 @@ def links_command(
 ) -> int:
     """Show the network links of JOB, and the rank, node or link that it waits for.
 
-    JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/network.md).
+    JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/fabric.md).
     `network test` tests links without a job. After `network probe --always`, the output ends with the
     network's faulty link, or says that it is clear.
     """

@@ -74,8 +74,9 @@ def _down_jobs(
 ) -> dict[str, str]:
     """Return the cause for each job that is down, by the rule of `cluster status`."""
     jobs = [job for job in known if states[job.id] in ("unknown", "partial") and job.id in listed]
-    if not jobs:
+    if not (jobs and context.settings.cluster):
         return {}
+    # Slow to import, so only when a job is in doubt.
     from cw_snapshot.coordinator.admin.status.cluster_status import find_outages
     from cw_snapshot.coordinator.schedulers.membership import Membership
 
