@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
+from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
@@ -335,7 +336,7 @@ class CommandTaskExecutor(TaskExecutor):
         """
         if run.rules.notify is None:
             return False
-        given = {"url": run.rules.notify.webhook, "event": event}
+        given = {"url": run.rules.notify.webhook, "event": {**event, "text": event_text(event)}}
         ended = await subprocesses.run(
             _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, given, _HOOK_KILL_DELAY
         )

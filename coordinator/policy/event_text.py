@@ -1,0 +1,28 @@
+"""The line of text in a webhook's event. Chat services, such as Slack, show only the field `text`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
+"""Slack reads `<!channel>` as a mention, and a message may quote what a user has typed."""
+
+
+def event_text(event: Mapping[str, Any]) -> str:
+    """Return one line that says what has happened to which job."""
+    line = f"cw-snapshot: job {event['job']}: {_what(event)}"
+    return " ".join(line.split()).translate(_ESCAPES)
+
+
+def _what(event: Mapping[str, Any]) -> str:
+    kind = event["event"]
+    if kind == "healed" and (recovery := event.get("recover")):
+        return f"recovered from the loss of {', '.join(recovery.get('lost_nodes') or ['a node'])}"
+    if kind == "healed":
+        return "migrated off a sick node"
+    if kind == "recovered":
+        return "the task that was failing works again"
+    if kind == "after":
+        return "a snapshot was taken"
+    return f"{kind} ({event.get('code')}): {event.get('message')}"
