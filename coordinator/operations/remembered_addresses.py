@@ -158,7 +158,7 @@ def _displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[
     if ports := ", ".join(map(str, sorted(kept))):
         text += f"only TCP port {ports} there leads to tree {tree}, for every process on the job's nodes"
     else:
-        text += f"new connections to it no longer reach tree {tree}"
+        text += f"new connections to that address no longer reach tree {tree}"
     if ports := ", ".join(map(str, sorted(shared))):
         text += f"; both listen on port {ports}, which reaches the other tree"
     return f"{text}. With tree {tree} on {node}, all ports would reach it"

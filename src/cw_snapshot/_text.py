@@ -1,4 +1,4 @@
-"""Lists in messages. A job may have thousands of nodes or files, and a message names only the first."""
+"""Counts and lists in messages. Of a job's thousands of nodes or files, a message names only the first."""
 
 from __future__ import annotations
 
@@ -17,3 +17,11 @@ def first_names(names: Sequence[str], most: int) -> str:
     """Return up to `most` names as a phrase, such as "a, b and 7 more"."""
     shown = first_lines(names, most)
     return " ".join([", ".join(shown[:most]), *shown[most:]])
+
+
+def count_text(number: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun, such as "1 job" or "2,048 jobs".
+
+    :param plural: the noun's plural, if it is not made by adding an s.
+    """
+    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"

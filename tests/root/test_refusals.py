@@ -290,7 +290,7 @@ def test_too_little_memory_for_buffers_is_refused_before_the_pause(engine: Engin
     engine.counter()
     done = engine.run("take", "counter", "--limit-memory", "1M", "--json")
     assert done.code == 2
-    assert "pause" not in done.err
+    assert "pausing the job" not in done.err
     engine.ok("take", "counter", "--limit-memory", "200M")
     engine.assert_clean()
 

@@ -72,7 +72,7 @@ class LocalJobHandle(JobHandle):
             "log": record.log,
         }
         document["start_findings"] = record.start_findings
-        return JobReport(document, f"{record.id} runs below pid {record.init}, log {record.log}")
+        return JobReport(document, f"job {record.id} runs, pid {record.init}, log {record.log}")
 
     def describe(self) -> dict[str, Any]:
         record = self.environment.store.find(self.id).record

@@ -52,7 +52,10 @@ CAPABILITIES = {
     "sys_chroot": (18, "a job's mount namespace can't be entered to take it"),
     "sys_ptrace": (19, "nothing can be dumped"),
     "sys_admin": (21, "namespaces can't be made; nothing can be started or restored"),
-    "sys_resource": (24, "a restore can't raise a job's hard limits above ours"),
+    "sys_resource": (
+        24,
+        "a restored job's hard limits can't be higher than cw-snapshot's own",
+    ),
     "sys_time": (platform_info.CAP_SYS_TIME, "nothing can be restored, because a job's clocks can't be set"),
     "mknod": (27, "deleted device nodes can't be restored"),
     "checkpoint_restore": (40, "pids can't be chosen at restore"),

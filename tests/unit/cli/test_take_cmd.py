@@ -66,7 +66,7 @@ def test_a_plan_shows_the_parts(capsys: pytest.CaptureFixture[str]) -> None:
         "512 huge pages",
         "64.0 MiB pinned memory",
         "128.0 MiB shared memory",
-        "machine factor 1.00",
+        "1.00 times as long as our reference machine",
         "at most 2.0 GiB extra",
         "2.1 GiB to read and hash, at most 2.1 GiB to store, about 544.0 MiB",
         "256.0 MiB/s (earlier takes of this job)",

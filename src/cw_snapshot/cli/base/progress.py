@@ -34,6 +34,23 @@ def _bar() -> Progress:
     )
 
 
+_DESCRIPTIONS = {
+    "preflight": "checking the job",
+    "collapse": "collapsing small pages into huge pages",
+    "measure": "measuring the link and how fast the job's memory changes",
+    "ahead": "copying memory while the job runs",
+    "pause": "pausing the job",
+    "pages": "copying the job's memory",
+    "replicate": "copying the snapshot to the other nodes' caches",
+    "upload": "storing the snapshot in the repository",
+    "commit": "committing the snapshot",
+    "plan": "checking the snapshot against this machine",
+    "fetch": "fetching the snapshot",
+    "skeleton": "rebuilding the job's processes",
+}
+"""What the user reads for each phase. The names on the left stay, since records and JSON have them."""
+
+
 class TerminalProgress:
     """Shows phases, with progress for those that count bytes."""
 
@@ -53,12 +70,13 @@ class TerminalProgress:
             self._bar.stop()
 
     def phase(self, name: str) -> None:
+        description = _DESCRIPTIONS.get(name, name)
         if self._bar is None:
-            note(f"{name} ...")
+            note(f"{description} ...")
             return
         if self._task is None:
-            self._task = self._bar.add_task(name, total=None)
-        self._bar.update(self._task, description=name, completed=0, total=None)
+            self._task = self._bar.add_task(description, total=None)
+        self._bar.update(self._task, description=description, completed=0, total=None)
 
     def bytes_done(self, done: int, total: int) -> None:
         if self._bar is not None and self._task is not None:

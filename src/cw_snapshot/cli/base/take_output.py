@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
 from cw_snapshot.snapshot.findings import Finding, Severity, label, merge_similar
 
@@ -58,9 +59,11 @@ def plan_lines(p: Prediction) -> Iterator[str]:
     needs, the bytes to read and store, and the time until the snapshot is durable.
     """
     facts = p.facts
-    known = f"machine factor {p.pace.factor:.2f}, {p.pace.page_seconds * 1e9:.0f} ns a page"
+    speed = f"{p.pace.factor:.2f} times as long as our reference machine"
+    page = f"{p.pace.page_seconds * 1e9:.0f} ns a page"
     source = "measured" if p.pace.measured else "assumed"
-    yield f"pause         about {seconds_text(p.pause_seconds)} ({known}, {source})"
+    yield f"pause         about {seconds_text(p.pause_seconds)}"
+    yield f"              this machine takes {speed}, and {page} ({source})"
     yield f"              the job keeps the CPUs {facts.busy:.0%} busy"
     for seconds, text in _part_texts(facts, p.parts):
         if seconds >= _LEAST_SHOWN:
@@ -133,7 +136,8 @@ def print_plan(plan: TakePlan) -> None:
 def print_tree_plan(report: TreeTakeReport) -> None:
     p = report.predicted
     assert p is not None
-    click.echo(f"job           {report.job}: {p.facts.processes} processes, {p.facts.threads} threads")
+    processes = count_text(p.facts.processes, "process", "processes")
+    click.echo(f"job           {report.job}: {processes}, {count_text(p.facts.threads, 'thread')}")
     for line in plan_lines(p):
         click.echo(line)
     if report.collapsing:

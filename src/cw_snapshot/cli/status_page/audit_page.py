@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.fabric_picture import network_section
 from cw_snapshot.cli.status_page.findings_page import render_findings, verdict_text
-from cw_snapshot.cli.status_page.texts import LONGEST, count_text
+from cw_snapshot.cli.status_page.texts import LONGEST
 from cw_snapshot.coordinator.diagnostics.fabric.audit import NetworkAudit
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 

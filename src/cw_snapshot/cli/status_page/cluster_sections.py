@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from cw_snapshot._text import first_names
+from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
-from cw_snapshot.cli.status_page.texts import LONGEST, count_text, figure, span_text, utc_text
+from cw_snapshot.cli.status_page.texts import LONGEST, figure, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, document, tag
-from cw_snapshot.cli.status_page.texts import LONGEST, count_text, utc_text
+from cw_snapshot.cli.status_page.texts import LONGEST, utc_text
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 _TONES = {Severity.OK: "safe", Severity.WARNING: "watch", Severity.REFUSAL: "risk"}

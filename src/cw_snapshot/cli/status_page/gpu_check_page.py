@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cw_snapshot._text import count_text
 from cw_snapshot.cli.status_page.findings_page import render_findings
-from cw_snapshot.cli.status_page.texts import count_text
 from cw_snapshot.coordinator.admin.gpu_check.questions import PARTS
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import GpuCheckReport
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import truncate
-from cw_snapshot.cli.status_page.texts import count_text
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import RiskLevel
 

@@ -23,10 +23,6 @@ def utc_text(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
 
 
-def count_text(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def figure(label: str, value: str, remark: str, tone: str = "") -> Html:
     """Return a labelled value.
 
