@@ -90,6 +90,16 @@ async def examine(client: EtcdClient) -> EtcdFacts:
     if not up:
         return EtcdFacts(endpoints, client.outage(down))
     facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in up.values()}))
+    return await _examine_member(client, facts, up, key=inside.key)
+
+
+async def _examine_member(
+    client: EtcdClient, facts: EtcdFacts, up: Mapping[str, api.Header], *, key: bytes
+) -> EtcdFacts:
+    """Add to `facts` what the first member that answers tells, and which checks could not be made.
+
+    :param key: a key that our certificate may read.
+    """
     endpoint, header = next(iter(up.items()))
     probe = _Probe(client, endpoint)
     unchecked = [_RIGHTS, _HISTORY, _MEMBERS, _SPACE, _ALARMS]
@@ -98,7 +108,7 @@ async def examine(client: EtcdClient) -> EtcdFacts:
         facts = replace(facts, confined=await probe.is_confined())
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
         unchecked.remove(_RIGHTS)
-        facts = replace(facts, long_history=await probe.long_history(inside.key, header.revision))
+        facts = replace(facts, long_history=await probe.long_history(key, header.revision))
         unchecked.remove(_HISTORY)
         if members := await probe.optional("Cluster/MemberList", api.Members):
             facts = replace(facts, voters=sum(not member.learner for member in members.members))
