@@ -236,7 +236,11 @@ class GpuNodes:
             if phase is killed:
                 kill_cw_gpu()
 
-        done = conductor.run(before)
+        try:
+            done = conductor.run(before)
+        except BaseException:
+            wires.close()  # or the workers would wait for ever, and pytest could not exit
+            raise
         if barrier.outcome is BarrierOutcome.DONE:
             wires.finish(durable=True)
         done.silent = conductor.wait_for_participants(timedelta(seconds=60))
@@ -279,8 +283,9 @@ class GpuNodes:
 def kill_cw_gpu() -> None:
     """Those that this process has started."""
     for pid in procfs.children(os.getpid()):
-        if procfs.read_stat(pid).comm == "cw-gpu":
-            os.kill(pid, signal.SIGKILL)
+        with suppress(procfs.ProcessGoneError, ProcessLookupError):
+            if procfs.read_stat(pid).comm == "cw-gpu":
+                os.kill(pid, signal.SIGKILL)
 
 
 def lives(pid: int) -> bool:
