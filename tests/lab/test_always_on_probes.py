@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from cw_snapshot.lab import agents, labs
+from cw_snapshot.lab import agents, fabric, labs
 from cw_snapshot.lab.labs import Lab
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cluster import TRAINING, Cluster
@@ -25,7 +25,9 @@ def lab(forks: None, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """Three leaves with two nodes each. With two leaves, the links into and out of a spine look alike."""
     name = f"test{os.getpid()}"
     try:
-        yield labs.up(name, 6, 1, leaves=3, spines=1, etcd=getattr(request, "param", False))[0]
+        made = labs.up(name, 6, 1, leaves=3, spines=1, etcd=getattr(request, "param", False))[0]
+        fabric.lift_icmp_limit(made.plan)  # with the limit, the only spine takes a minute to answer all flows
+        yield made
     finally:
         labs.down(name)
 

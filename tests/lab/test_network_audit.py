@@ -83,6 +83,7 @@ def test_a_bad_link_an_odd_mtu_and_a_dead_agent(engine: Engine, lab: Lab, tmp_pa
 
 @pytest.mark.slow
 def test_a_healthy_cluster_passes(engine: Engine, lab: Lab) -> None:
+    fabric.lift_icmp_limit(lab.plan)  # with the limit, the idle probes end before most routes are known
     for _ in range(3):  # other tests can make a path slow, or probes late
         if (done := engine.run(*AUDIT, "--within", "60s")).code == 0:
             break

@@ -64,6 +64,7 @@ def named(verdict: Any, symptom: str = "loss") -> list[str]:
 
 @pytest.mark.quick("probes")
 def test_it_names_the_faulty_links_and_no_other(lab: Lab, run: Command) -> None:
+    fabric.lift_icmp_limit(lab.plan)  # with the limit, these routes take 20 s to trace
     assert run("lab degrade spine2 leaf1 --loss 10%") == (0, "spine2 -> leaf1: 10 % loss\n")
     assert run("lab degrade leaf2 spine1 --loss 100%")[0] == run("lab degrade n5 leaf3 --queue 2ms")[0] == 0
     assert "n5:eth0 -> leaf3: a queue of 2 ms" in run(f"lab status --lab {lab.name}")[1]
@@ -97,6 +98,18 @@ def test_it_names_the_faulty_links_and_no_other(lab: Lab, run: Command) -> None:
         "network probe --nodes n1": 2,
     }.items():
         assert run(words)[0] == status, words
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["3%", "100%"])
+def test_routers_that_limit_their_answers(lab: Lab, run: Command, loss: str) -> None:
+    inside = namespaces.command_prefix(lab.plan.namespace_of("spine2"))
+    mask = subprocess.check_output([*inside, "cat", "/proc/sys/net/ipv4/icmp_ratemask"])
+    assert int(mask) & 1 << 11, "time exceeded is limited"
+    assert run(f"lab degrade spine2 leaf1 --loss {loss}")[0] == 0
+    code, text = run("network probe --nics eth --for 25s --json")
+    losses = [one["link"] for one in json.loads(text)["faults"] if one["symptom"] == "loss"]
+    assert code == 21 and [(one["source"], one["target"]) for one in losses] == [("spine2", "leaf1")], text
 
 
 def test_dead_agents_and_moved_routes_are_not_blamed(lab: Lab, tmp_path: Path) -> None:

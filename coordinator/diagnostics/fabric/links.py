@@ -53,6 +53,8 @@ class LinkTable:
     """The addresses of the cluster file's switches that no flow enters by."""
     untraced: Mapping[str, str]
     """For each network without routes, why."""
+    partly_traced: Flags
+    """For each NIC, whether its network's routers answer traces, but for under half of the flows so far."""
 
 
 def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[str, str]) -> LinkTable:
@@ -63,8 +65,8 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     """
     prefix = np.cumprod(flows.routes >= 0, axis=1).sum(axis=1)
     whole = (flows.hops >= 0) & (prefix >= flows.hops)
-    untraced, hidden = _untraced(flows, whole)
-    usable = hidden | (~flows.moved & ~flows.varying & (whole | (flows.hops < 0)))
+    untraced, hidden, partly_traced = _untraced(flows, whole)
+    usable = hidden | (~flows.moved & ~flows.varying & (whole | _traced_to_their_end(flows, prefix)))
     carrier = np.array([nic.carrier for nic in flows.nics], np.bool_)
     connected = carrier[flows.source] & carrier[flows.target]
     pathless, usable = connected & ~usable, connected & usable
@@ -88,13 +90,36 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
         pathless,
         unused,
         untraced,
+        partly_traced,
     )
 
 
-def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags]:
-    """Return why networks have no routes, and which flows are in those."""
+def _traced_to_their_end(flows: FlowReadings, prefix: Integers) -> Flags:
+    """Return the dead flows whose traces end at the fault, and not at a router that has yet to answer.
+
+    :param prefix: for each flow, how many hops are known before the first gap.
+    """
+    unanswered = np.zeros((len(flows.nics), MAX_HOPS + 1), np.bool_)
+    short = (prefix < flows.hops) & ~flows.moved & ~flows.varying
+    unanswered[flows.source[short], prefix[short]] = True
+    # Dead flows from one NIC to one leaf port most likely end at the same fault, so the longest trace counts.
+    dead = np.flatnonzero(flows.hops < 0)
+    leaf = np.full(len(flows.nics), -1)
+    np.maximum.at(leaf, flows.source, flows.routes[:, 0])
+    keys = flows.source[dead] * (len(flows.addresses) + 1) + leaf[flows.target[dead]] + 1
+    group = np.unique(keys, return_inverse=True)[1]
+    longest = np.zeros(len(dead), np.int64)
+    np.maximum.at(longest, group, prefix[dead])
+    ended = np.zeros(len(prefix), np.bool_)
+    ended[dead] = (prefix[dead] == longest[group]) & ~unanswered[flows.source[dead], prefix[dead]]
+    return ended
+
+
+def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags, Flags]:
+    """Return why networks have no routes, which flows are in those, and which NICs are partly traced."""
     names, of_nic = np.unique([nic.network for nic in flows.nics], return_inverse=True)
     of_flow, reasons, hidden = of_nic[flows.source], {}, np.zeros(len(whole), np.bool_)
+    partly = np.zeros(len(flows.nics), np.bool_)
     for number, name in enumerate(names.tolist()):
         own = of_flow == number
         routed = own & (flows.hops > 0)
@@ -107,9 +132,12 @@ def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags]
         elif flows.varying[routed].mean() > _VARYING_SHARE:
             reasons[name] = "its flows have no fixed routes: it sprays packets, or routes adaptively"
         elif (whole | flows.moved)[routed].mean() < 0.5:
-            reasons[name] = "its routers do not answer traces, or not yet"
+            if (whole & routed & (flows.hops > 1)).any():
+                partly |= of_nic == number
+            else:
+                reasons[name] = "its routers do not answer traces, or not yet"
         hidden |= own & (name in reasons)
-    return reasons, hidden
+    return reasons, hidden, partly
 
 
 class _Builder:

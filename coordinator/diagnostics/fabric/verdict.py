@@ -272,7 +272,12 @@ class FabricAnalysis:
             links = [self._link(number, self.look_up) for number in numbers]
             evidence = self._evidence(symptom, suspect)
             fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
-            if suspect.certain:
+            # With few routes known, a NIC may only seem to be what the bad flows have in common.
+            premature = links[0].kind == "nic" and bool(table.partly_traced[numbers[0] % len(flows.nics)])
+            certain = suspect.certain and not premature
+            if premature:
+                evidence += "; routers have answered only some traces, so probe for longer"
+            if certain:
                 found.faults.append(fault)
             else:
                 found.doubts.append(InconclusiveFinding(evidence, links))
@@ -281,7 +286,7 @@ class FabricAnalysis:
                         replace(fault, evidence=f"{evidence}; or on another between switches")
                     )
             found.affected |= self._affected(links[0], suspect)
-            found.marks |= {number: found.marks.get(number) or suspect.certain for number in numbers}
+            found.marks |= {number: found.marks.get(number) or certain for number in numbers}
             found.flows += flows.ids[suspect.flows].tolist()
         # Flows whose route is not known can name no link, but do not clear any either.
         tried = int(probes[table.pathless].sum())

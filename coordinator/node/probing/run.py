@@ -13,6 +13,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from itertools import islice
 from operator import attrgetter, itemgetter
 
 import numpy as np
@@ -20,7 +21,7 @@ from numpy.typing import NDArray
 
 from cw_snapshot.coordinator.node.probing.counting import COUNTS, ArrivalCounter
 from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport, has_carrier
-from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
+from cw_snapshot.coordinator.node.probing.tracing import NicTracer
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ABSENT,
     ALWAYS_ON,
@@ -74,7 +75,8 @@ class NodeProbeRun:
             for flow in nic["flows"]
         }
         self._incoming = [flow for counter in self._counters for flow in counter.flows.values()]
-        self._tracers = [FlowTracer() for _ in self._flows]
+        self._nic_tracers = [NicTracer(len(nic["flows"])) for nic in plan["nics"]]
+        self._tracers = [tracer for nic in self._nic_tracers for tracer in nic.flows]
         self._sent, self._drops = [0] * len(self._flows), [0] * len(receivers)
         self._disturbed_at, self._full_at = [now] * len(receivers), [-math.inf] * len(receivers)
         self._heard_at = {flow["node"]: now for flow in self._flows}
@@ -101,7 +103,10 @@ class NodeProbeRun:
                     time.sleep(_TRACE_STEP)
                 self._ask(quiet, answers=True)
                 if traces == quiet:
-                    self._wake.wait(_EARLY_STEP if time.monotonic() - self._begun < _EARLY_SECONDS else _STEP)
+                    early = time.monotonic() - self._begun < _EARLY_SECONDS
+                    with self._changed:
+                        hurried = early or any(one.urgent for one in self._tracers)
+                    self._wake.wait(_EARLY_STEP if hurried else _STEP)
                     self._wake.clear()
         self._prober.close()
         with self._changed:
@@ -168,7 +173,7 @@ class NodeProbeRun:
     def _retrace(self, ids: Collection[int]) -> None:
         chosen = [at for at, flow in enumerate(self._flows) if flow["id"] in ids]
         for at in chosen:
-            self._tracers[at].begin_pass(self._incoming[at].hops)
+            self._tracers[at].begin_pass(self._incoming[at].hops, urgent=True)
         self._wake.set()
         if (
             self._reported_at - self._begun < _PATIENCE
@@ -176,8 +181,9 @@ class NodeProbeRun:
             self._changed.wait_for(
                 lambda: self._reported_at - self._begun > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP, _PATIENCE
             )
-            chosen = list(range(len(self._flows)))
-        self._changed.wait_for(lambda: not any(self._tracers[at].untried for at in chosen), _PATIENCE)
+            self._changed.wait_for(lambda: not any(one.untried for one in self._tracers), _PATIENCE)
+        else:  # a router that has used up its answers has another within this time
+            self._changed.wait_for(lambda: not any(self._tracers[at].urgent for at in chosen), _PATIENCE)
 
     def _requests(self, now: float) -> tuple[bytes, bytes]:
         """Return the prober's next request without traces, and with them."""
@@ -187,17 +193,20 @@ class NodeProbeRun:
                 for tracer, opposite in zip(self._tracers, self._incoming, strict=True):
                     tracer.begin_pass(opposite.hops)
             quiet = bytes(MUTE * (now - self._heard_at[f["node"]] > SILENT_PEER_SECONDS) for f in self._flows)
-            return quiet, bytes(
-                mute or one.next_ttl(now) for mute, one in zip(quiet, self._tracers, strict=True)
-            )
+            muted = iter(quiet)
+            ttls: list[int] = []
+            for nic in self._nic_tracers:
+                ttls += nic.next_ttls(now, list(islice(muted, len(nic.flows))))
+            return quiet, bytes(mute or ttl for mute, ttl in zip(quiet, ttls, strict=True))
 
     def _ask(self, request: bytes, *, answers: bool = False) -> None:
         now = time.monotonic()
         report = self._prober.ask(request)
         with self._changed:
             self._count(report, now)
-            for at, tracer in enumerate(self._tracers if answers else ()):
-                tracer.note(report.hops.get(at), now)
+            addresses = map(report.hops.get, range(len(self._flows)))
+            for nic in self._nic_tracers if answers else ():
+                nic.note(list(islice(addresses, len(nic.flows))), now)
             if now - self._begun < _EARLY_SECONDS and now - self._early[-1][0] >= _EARLY_STEP:
                 self._early.append((now, self._totals()))
             if now - self._history[-1][0] >= _STEP:
@@ -253,7 +262,7 @@ class NodeProbeRun:
             "hops": [flow.hops for flow in self._incoming],
         }
         addresses: dict[str, int] = {}
-        for hops in (tracer.hops for tracer in tracers):
+        for hops in (tracer.route for tracer in tracers):
             ttls = range(1, max(hops, default=0) + 1)
             answer["routes"].append(
                 [addresses.setdefault(hops[n], len(addresses)) if n in hops else -1 for n in ttls]

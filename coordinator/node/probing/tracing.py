@@ -1,21 +1,44 @@
 """Deciding which hop of a flow to ask for next, and remembering the answers. Pure.
 
 Switches answer only so many traces a second, and none beyond a dead link. So a silent hop is asked again at
-growing intervals, and meanwhile keeps its last answer.
+growing intervals, and meanwhile keeps its last answer. Linux answers each host once a second, after a burst
+of 6. So the flows of a NIC share those answers, and the traces that matter most go first.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 
 from cw_snapshot.coordinator.protocol.messages.probes import MAX_HOPS
 
-_FIRST_RETRY, _TRIES = 0.1, 8
+_FIRST_RETRY = 0.1
+_LONGEST_RETRY = 2.0
+_TRIES = 16
 _COUNTED_LATER = 2.0
 """The seconds for which the receiver may still count late probes of the route before."""
 _VARYING = 2
 """A flow whose route changes so often within one pass has no fixed route."""
+_BURST = 16
+_SILENT_PER_SECOND = 8
+"""How many traces of one NIC and TTL may stay unanswered. An answered trace costs nothing."""
+_LEARNING_SECONDS = 2.0
+"""For so long after a new hop has answered, routine traces leave the routers' answers to unknown hops."""
+_URGENT_PAUSE = 4.0
+"""Meanwhile suspected flows get one answer in so many seconds, or frequent verdicts would take all."""
+_LEAST_AGREEING = 4
+"""So many answers must agree before a first hop counts for all flows: a bonded NIC may have two leaves."""
+
+
+class _Need(IntEnum):
+    """Why a hop is asked for. The lowest goes first."""
+
+    URGENT = 0
+    UNKNOWN = 1
+    ROUTINE = 2
 
 
 @dataclass(slots=True)
@@ -24,6 +47,7 @@ class _Question:
     """How many more are wanted."""
     tries: int = 0
     due: float = 0.0
+    urgent: bool = False
 
 
 @dataclass(slots=True)
@@ -40,42 +64,82 @@ class FlowTracer:
     _questions: dict[int, _Question] = field(default_factory=dict)
     _asked: int = 0
     _changes: int = 0
+    _asked_at: dict[int, float] = field(default_factory=dict)
+    _doubted: set[int] = field(default_factory=set)
+    """The TTLs at which another flow has left the same router, and this flow has had no answer since."""
 
-    def begin_pass(self, length: int) -> None:
+    def begin_pass(self, length: int, *, urgent: bool = False) -> None:
         """Ask for all hops again. The first pass asks twice, which shows whether the flow has a fixed route.
 
         :param length: how many routers the opposite flow passes, or -1 if that is not known.
+        :param urgent: a verdict waits for the answers.
         """
         count = MAX_HOPS if length < 0 else min(length, MAX_HOPS)
-        self._ask_for(count, 2 if self.varying or not self.hops else 1)
+        self._ask_for(count, 2 if self.varying or not self.hops else 1, urgent=urgent)
         self.varying, self._changes = self._changes >= _VARYING, 0
+
+    @property
+    def route(self) -> dict[int, str]:
+        """The hops that are not in doubt."""
+        return {ttl: address for ttl, address in self.hops.items() if ttl not in self._doubted}
 
     @property
     def untried(self) -> bool:
         """Whether the pass still has a hop to ask for that has not been silent."""
-        return bool(self._asked) or any(not question.tries for question in self._questions.values())
+        return bool(self._asked) or any(not question.tries for _, question in self._open_questions())
 
-    def next_ttl(self, now: float) -> int:
-        """Return the TTL to trace with now, or 0. Call `note` before the next call."""
-        due = (ttl for ttl, question in self._questions.items() if question.due <= now)
-        self._asked = min(due, key=lambda ttl: (self._questions[ttl].tries, ttl), default=0)
-        return self._asked
+    @property
+    def urgent(self) -> bool:
+        """Whether a hop that a verdict waits for has not answered yet."""
+        return any(question.urgent for _, question in self._open_questions())
+
+    def _open_questions(self) -> Iterator[tuple[int, _Question]]:
+        # A route is of use only up to its first gap, so an answer from beyond the gap would be wasted.
+        return ((ttl, one) for ttl, one in self._questions.items() if ttl == 1 or ttl - 1 in self.hops)
+
+    def wishes(self, now: float) -> Iterator[tuple[_Need, float, int]]:
+        """Yield for each hop that is due why it is needed, when it was last asked for, and its TTL."""
+        for ttl, question in self._open_questions():
+            if question.due <= now:
+                need = _Need.URGENT if question.urgent else _Need.ROUTINE
+                if ttl not in self.hops or ttl in self._doubted:
+                    need = _Need.UNKNOWN
+                yield need, self._asked_at.get(ttl, -math.inf), ttl
+
+    def ask(self, ttl: int, now: float) -> None:
+        """Record that a trace leaves now. Call `note` before the next call."""
+        self._asked = ttl
+        self._asked_at[ttl] = now
+
+    def doubt(self, ttl: int, address: str) -> None:
+        """Withhold this hop, if the flow has it, until the hop answers again."""
+        if self.hops.get(ttl) == address and ttl not in self._doubted and not self.varying:
+            self._doubted.add(ttl)
+            self._questions.setdefault(ttl, _Question(1))
 
     def note(self, address: str | None, now: float) -> None:
         """Take the answer to the last trace, or None if there is none."""
         ttl, self._asked = self._asked, 0
+        self.learn(ttl, address, now)
+
+    def learn(self, ttl: int, address: str | None, now: float) -> None:
+        """Take an answer for a hop, if that hop is still asked for."""
         if (question := self._questions.get(ttl)) is None:
             return
         if address is None:
-            question.due, question.tries = now + _FIRST_RETRY * 2**question.tries, question.tries + 1
+            question.due = now + min(_LONGEST_RETRY, _FIRST_RETRY * 2**question.tries)
+            question.tries += 1
         elif self.hops.get(ttl, address) == address:
             question.answers -= 1
+            question.urgent = False
+            self._doubted.discard(ttl)
             if ttl not in self.hops:
                 self.hops[ttl], self.settled_at = address, max(self.settled_at, now)
                 self.revision += 1
         else:
             length = max(*self.hops, *self._questions)
             self.hops, self.settled_at = {ttl: address}, now + _COUNTED_LATER
+            self._doubted.clear()
             self.revision, self._changes = self.revision + 1, self._changes + 1
             self.varying = self.varying or self._changes >= _VARYING
             self._ask_for(0 if self._changes >= _VARYING else length, 2)
@@ -83,5 +147,74 @@ class FlowTracer:
         if not question.answers or question.tries == _TRIES:
             del self._questions[ttl]
 
-    def _ask_for(self, count: int, answers: int) -> None:
-        self._questions = {ttl: _Question(answers) for ttl in range(1, count + 1)}
+    def _ask_for(self, count: int, answers: int, *, urgent: bool = False) -> None:
+        self._questions = {ttl: _Question(answers, urgent=urgent) for ttl in range(1, count + 1)}
+
+
+class NicTracer:
+    """Chooses the traces of one NIC's flows."""
+
+    def __init__(self, flows: int) -> None:
+        self.flows = [FlowTracer() for _ in range(flows)]
+        self._asked = [0] * flows
+        self._credit: dict[int, float] = defaultdict(lambda: _BURST)
+        self._credited_at = 0.0
+        self._learned_at: dict[int, float] = defaultdict(lambda: -math.inf)
+        self._confirmed_at: dict[int, float] = defaultdict(lambda: -math.inf)
+        self._first_hops: deque[str] = deque(maxlen=_BURST)
+
+    def next_ttls(self, now: float, muted: Sequence[int]) -> list[int]:
+        """Return for each flow the TTL to trace with now, or 0. Call `note` before the next call."""
+        for ttl, credit in self._credit.items():
+            self._credit[ttl] = min(_BURST, credit + _SILENT_PER_SECOND * (now - self._credited_at))
+        self._credited_at = now
+        self._asked = [0] * len(self.flows)
+        wishes = (
+            (*wish, at) for at, flow in enumerate(self.flows) if not muted[at] for wish in flow.wishes(now)
+        )
+        for need, _, ttl, at in sorted(wishes):
+            if self._asked[at] or self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
+                continue
+            if ttl == 1 and 1 in self._asked and self._shares_first_hop():
+                continue
+            self._credit[ttl] -= 1
+            self._asked[at] = ttl
+            self.flows[at].ask(ttl, now)
+        return list(self._asked)
+
+    def _must_wait(self, need: _Need, ttl: int, now: float) -> bool:
+        if need == _Need.UNKNOWN or now >= self._learned_at[ttl] + _LEARNING_SECONDS:
+            return False
+        return need == _Need.ROUTINE or now < self._confirmed_at[ttl] + _URGENT_PAUSE
+
+    def note(self, addresses: Sequence[str | None], now: float) -> None:
+        """Take each flow's answer to the last traces."""
+        left = set()
+        first_hop = None
+        for flow, ttl, address in zip(self.flows, self._asked, addresses, strict=True):
+            before = flow.hops.get(ttl)
+            flow.note(address, now)
+            if not ttl or address is None:
+                continue
+            self._credit[ttl] += 1
+            if before is None:
+                self._learned_at[ttl] = now
+            elif before != address:
+                left.add((ttl, before))
+            else:
+                self._confirmed_at[ttl] = now
+            if ttl == 1:
+                first_hop = address
+                self._first_hops.append(address)
+        # Routes change for many flows at once, and a router may take a minute to answer for all of them.
+        for ttl, address in left:
+            for flow, asked, answer in zip(self.flows, self._asked, addresses, strict=True):
+                if (asked, answer) != (ttl, address):
+                    flow.doubt(ttl, address)
+        if first_hop and self._shares_first_hop():
+            for flow in self.flows:
+                flow.learn(1, first_hop, now)
+        self._asked = [0] * len(self.flows)
+
+    def _shares_first_hop(self) -> bool:
+        return len(self._first_hops) >= _LEAST_AGREEING and len(set(self._first_hops)) == 1

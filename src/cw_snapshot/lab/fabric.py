@@ -37,7 +37,6 @@ _ROUTER_SETTINGS = {
     "fib_multipath_hash_policy": 3,
     "fib_multipath_hash_fields": 0x37,
     "icmp_errors_use_inbound_ifaddr": 1,
-    "icmp_ratemask": 0,
 }
 _ANY_SOURCE = {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0}
 
@@ -87,6 +86,12 @@ def addresses(plan: LabTopology) -> dict[str, list[str]]:
 def _set(namespace: str, settings: dict[str, int]) -> None:
     script = "; ".join(f"echo {value} >/proc/sys/net/ipv4/{name}" for name, value in settings.items())
     namespaces.run([*namespaces.command_prefix(namespace), "sh", "-ec", script])
+
+
+def lift_icmp_limit(plan: LabTopology) -> None:
+    """Let the routers answer every trace. Like switches that run Linux, they answer a host once a second."""
+    for name in plan.routers:
+        _set(plan.namespace_of(name), {"icmp_ratemask": 0})
 
 
 def create(plan: LabTopology) -> None:

@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.node.probing import answers, run
 from cw_snapshot.coordinator.node.probing.counting import ArrivalCounter
 from cw_snapshot.coordinator.node.probing.prober import Prober, ReceivedProbe, open_receiver
 from cw_snapshot.coordinator.node.probing.run import NodeProbeRun, NotProbingError
-from cw_snapshot.coordinator.node.probing.tracing import FlowTracer
+from cw_snapshot.coordinator.node.probing.tracing import NicTracer
 from cw_snapshot.coordinator.protocol.messages import probes
 from tests.support.engine import eventually
 
@@ -162,21 +162,22 @@ def test_lost_and_late_need_no_common_clock(drift):
     assert (flow.expected, flow.lost) == (1300, 18)
 
 
-def trace(tracer, answer, begin=0):
-    tracer.begin_pass(3)
+def trace(nic, answer, begin=0):
+    nic.flows[0].begin_pass(3)
     for step in range(begin, begin + 600):
-        ttl = tracer.next_ttl(step / 20)
-        tracer.note(answer(ttl) if ttl else None, step / 20)
+        (ttl,) = nic.next_ttls(step / 20, [0])
+        nic.note([answer(ttl) if ttl else None], step / 20)
 
 
 def test_tracing():
-    tracer, noise = FlowTracer(), random.Random(0)  # noqa: S311
-    trace(tracer, lambda ttl: f"a{ttl}" if noise.random() < 0.6 else None)  # a switch that limits its answers
-    trace(tracer, lambda ttl: "a1" if ttl == 1 else None)  # a dead link
+    nic, noise = NicTracer(1), random.Random(0)  # noqa: S311
+    (tracer,) = nic.flows
+    trace(nic, lambda ttl: f"a{ttl}" if noise.random() < 0.6 else None)  # a switch that limits its answers
+    trace(nic, lambda ttl: "a1" if ttl == 1 else None)  # a dead link
     assert (tracer.hops, tracer.revision) == ({1: "a1", 2: "a2", 3: "a3"}, 3)
-    trace(tracer, lambda ttl: "a1" if ttl == 1 else f"b{ttl}", 1000)
+    trace(nic, lambda ttl: "a1" if ttl == 1 else f"b{ttl}", 1000)
     assert tracer.hops == {1: "a1", 2: "b2", 3: "b3"} and tracer.settled_at >= 52 and not tracer.varying
-    sprayed = [FlowTracer() for _ in range(100)]
+    sprayed = [NicTracer(1) for _ in range(100)]
     for one in sprayed:
         trace(one, lambda ttl: f"{ttl}.{noise.randrange(2) * (ttl > 1)}")
-    assert sum(one.varying for one in sprayed) > 40
+    assert sum(one.flows[0].varying for one in sprayed) > 40
