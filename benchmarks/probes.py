@@ -41,6 +41,7 @@ RANDOM = random.Random(0)  # noqa: S311
 def lab_of(nodes: int, nics: int, routers: int) -> Iterator[tuple[Lab, Settings, list[str]]]:
     lab = labs.up(f"bench{os.getpid()}", nodes, nics, leaves=routers, spines=routers)[0]
     try:
+        fabric.lift_icmp_limit(lab.plan)  # the time to find a fault is measured, not that to learn routes
         with tempfile.TemporaryDirectory() as state:
             names = [node.name for node in lab.plan.members]
             yield lab, Settings(state_dir=Path(state), cluster=lab.cluster_file), names
