@@ -79,7 +79,7 @@ def test_the_findings_of_many_nodes_are_merged() -> None:
     answer = json.dumps([refusal("nccl-feature", "a graph", "pid 7", "turn it off").to_json()])
     answers = dict.fromkeys(range(4, 2048), answer) | {0: "", 1: "{", 2: "[3]", 3: '[{"code": "x"}]'}
     (found,) = running_findings.of_nodes(nodes, answers)
-    assert found.evidence == "n4: pid 7; n5: pid 7; n6: pid 7; and 2041 more"
+    assert found.evidence == "n4: pid 7; n5: pid 7; n6: pid 7; and 2,041 more"
 
 
 def test_the_metric_has_the_refusals_of_the_start_and_of_checks() -> None:
