@@ -83,6 +83,9 @@ class WithoutCriu(TreeTake):
         if pids := CudaBackend.find(process_info.gather(self.tree)):
             raise DumpRefusedError(evidence=[f"pid {pid}" for pid in pids])
 
+    def unread_terminals(self) -> list[str]:
+        return []
+
     def shadow(self) -> None:
         self.times.mark("shadowed")
 
