@@ -91,21 +91,17 @@ class StatusOverview:
     """None unless probes are always on."""
 
 
-def read_overview(
-    settings: Settings, limit: timedelta, *, snapshots: bool = True, probes: bool = True
-) -> StatusOverview:
+def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
     """Read the state directory, the cluster's store, the nodes and the repository. Forks: the caller must
     have no threads, and must not have used the store.
 
     :param limit: how long to wait for each of the last three.
     :param snapshots: False leaves out the repository and the network's probes.
-    :param probes: False leaves out the network's probes. Only then may this process read an overview again.
     """
     reader = _OverviewReader(settings, limit).with_records()
     reader.ask_nodes()
     if snapshots:
         reader.ask_repository()
-    if snapshots and probes:
         reader.ask_probes()  # last: its answer loads numpy, which starts threads
     return reader.assess()
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
-from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.cli.status_page_cmd import parse_timeout
 from cw_snapshot.errors import UsageError
 
 _WATCH_PERIOD = timedelta(seconds=5)
@@ -31,15 +31,12 @@ def status_command(context: CommandContext, watch: bool, timeout: str | None) ->
 
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
-    try:
-        limit = parse_duration(timeout or "30s")
-    except ValueError as error:
-        raise UsageError(what=f"--timeout: {error}") from error
+    limit = parse_timeout(timeout)
     context.store()
     while watch:
-        overview = read_overview(context.settings, limit, probes=False)
+        overview = read_overview(context.settings, limit)
         click.clear()
         print_overview(overview)
         time.sleep(_WATCH_PERIOD.total_seconds())
-    overview = read_overview(context.settings, limit, probes=False)
+    overview = read_overview(context.settings, limit)
     context.answer("cluster-status", to_json(overview), lambda: print_overview(overview))

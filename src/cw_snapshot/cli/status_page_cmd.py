@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import asdict
+from datetime import timedelta
 from pathlib import Path
 
 import click
@@ -33,6 +34,17 @@ def status_page_command(
     `policy run --page` serves the same page.
     """
     write_status_page(context, output, timeout, force=force)
+
+
+def parse_timeout(timeout: str | None) -> timedelta:
+    """Return the value of --timeout, or its default.
+
+    :raises UsageError: the value is no duration.
+    """
+    try:
+        return parse_duration(timeout or "30s")
+    except ValueError as error:
+        raise UsageError(what=f"--timeout: {error}") from error
 
 
 def output_file(output: str | None, name: str, *, force: bool) -> Path | None:
@@ -76,10 +88,7 @@ def write_status_page(
     context.store()
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")
-    try:
-        limit = parse_duration(timeout or "30s")
-    except ValueError as error:
-        raise UsageError(what=f"--timeout: {error}") from error
+    limit = parse_timeout(timeout)
     target = output_file(output, "cw-snapshot-report.html", force=force)
     found = read_overview(context.settings, limit)
     for problem in found.unread:
