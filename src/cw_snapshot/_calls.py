@@ -197,7 +197,7 @@ def recover(
 
 def drain(nodes: Sequence[str], *, reason: str | None = None, **settings: Unpack[Options]) -> dict[str, Any]:
     """Take nodes out of service, like `cw-snapshot cluster drain`. Returns the document `cluster-drain` at
-    once; a policy then migrates the nodes' jobs.
+    once. The nodes' jobs stay, unless their policy has `migrate: {on: [drain]}`.
 
     :raises CwError: a node is unknown, or the drain could not be recorded.
     """

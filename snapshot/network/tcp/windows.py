@@ -1,8 +1,8 @@
-"""Corrects the one state of a TCP connection's window that the kernel can be in, but refuses to restore.
+"""Corrects a state of a TCP connection's window that the kernel can be in, but refuses to restore.
 
 A socket remembers the sequence number of the segment that last told it its peer's window (`snd_wl1`). That
-segment may have arrived out of order. If the socket then runs out of memory, Linux 6.14 and later close its
-receive window, and the number lies beyond the window. `TCP_REPAIR_WINDOW` refuses that with EINVAL
+segment may have arrived out of order. If the socket's receive window then shrinks, as it may when the socket
+runs out of memory, the number lies beyond the window. `TCP_REPAIR_WINDOW` refuses that with EINVAL
 (net/ipv4/tcp.c, tcp_repair_set_window), so criu could not restore the job.
 """
 
