@@ -52,7 +52,7 @@ class SpareConfigError(IntegrityError):
 class CommitDamagedError(IntegrityError):
     """The commit {name} is damaged: {what}.
 
-    Fix: use another snapshot of the job, and delete this one.
+    Fix: use another snapshot of the job, and delete the damaged snapshot.
     """
 
     code = "commit-damaged"
@@ -70,7 +70,8 @@ class ManifestDamagedError(IntegrityError):
 class IndexDamagedError(IntegrityError):
     """The index {name} is damaged: {what}.
 
-    Fix: `cw-snapshot repo repair-index` rebuilds it from the packs; this alone loses no snapshot.
+    Fix: `cw-snapshot repo repair-index` rebuilds the index from the packs. A damaged index alone loses no
+    snapshot.
     """
 
     code = "index-damaged"
@@ -91,7 +92,7 @@ class KeyDamagedError(IntegrityError):
     """The key {name} is damaged: {what}.
 
     Fix: restore it from `spare/` in the repository. Or open the repository with another of its keys, add a
-    new one, and remove this one.
+    new key, and remove the damaged key.
     """
 
     code = "key-damaged"
@@ -112,15 +113,15 @@ class ChunkDamagedError(IntegrityError):
     """Chunk {chunk} in the pack {name} is damaged: {what}.
 
     Fix: `cw-snapshot repo verify --read-data --mark` lists the affected snapshots and makes the next take
-    store the chunk again. That repairs them if the job still has the data. Until then, restore another
-    snapshot.
+    store the chunk again. That take repairs the affected snapshots if the job still has the data. Until then,
+    restore another snapshot.
     """
 
     code = "chunk-damaged"
 
 
 class ChunkMissingError(IntegrityError):
-    """{count} chunks that {name} needs are in no index; the first is {chunk}.
+    """{count} chunks that {name} needs are missing from the repository's index; the first is {chunk}.
 
     Fix: `cw-snapshot repo repair-index`; if the chunks are still missing, use another snapshot.
 
@@ -134,7 +135,7 @@ class ChunkMissingError(IntegrityError):
 class StreamMissingError(IntegrityError):
     """The manifest {name} lists no file or process memory "{stream}".
 
-    Fix: the snapshot was written by another version or is not complete; use another one.
+    Fix: the snapshot was written by another version or is not complete; use another snapshot.
     """
 
     code = "stream-missing"
@@ -145,7 +146,7 @@ class ForeignObjectError(IntegrityError):
 
     Fix: open the repository that it came from; objects can't be copied between repositories.
 
-    `name` is an object in the store. `found` and `expected` are repository ids.
+    `name` is an object in the repository. `found` and `expected` are repository ids.
     """
 
     code = "foreign-object"
@@ -185,8 +186,8 @@ class ObjectTooShortError(IntegrityError):
 class ObjectUnreadableError(IntegrityError):
     """{name} in {store} can't be read: {what}.
 
-    Fix: its disk or file server is failing; see `dmesg`. `cw-snapshot repo copy --all` saves what can be
-    read.
+    Fix: the repository's disk or file server is failing; see `dmesg`. `cw-snapshot repo copy --all` saves
+    what can be read.
     """
 
     code = "object-unreadable"
@@ -209,9 +210,9 @@ class KeyNeededError(CwError):
 
 
 class WrongKeyError(CwError):
-    """The repository {store} is not opened by {tried}.
+    """The repository {store} can't be opened with {tried}.
 
-    Fix: give the secret of one of its keys; without any of them it can't be read.
+    Fix: give a passphrase or key file of this repository. Without a key, the repository can't be read.
 
     `tried` names the passphrases and key files that were given.
     """
@@ -224,8 +225,8 @@ class WrongKeyError(CwError):
 class NotEncryptedError(CwError):
     """A key was given, but the repository {store} is not encrypted.
 
-    Fix: check the address, and whether somebody has replaced the repository. To use it as it is, give no key:
-    an empty --passphrase-file or --key-file means none.
+    Fix: check the address, and whether somebody has replaced the repository. To use the unencrypted
+    repository, give no key: an empty --passphrase-file or --key-file means none.
     """
 
     code = "not-encrypted"
@@ -244,9 +245,11 @@ class KeyNotFoundError(CwError):
 
 
 class KeyInUseError(CwError):
-    """The key {key} has just opened the repository and can't be removed: it may be the only usable one.
+    """The key {key} can't be removed, because this command opened the repository with it. It may be the only
+    usable key.
 
-    Fix: give the secret of the key you want to keep. If needed, run `cw-snapshot repo key add` first.
+    Fix: give the passphrase or key file of the key that you want to keep. If needed, run `cw-snapshot repo
+    key add` first.
     """
 
     code = "key-in-use"
@@ -268,9 +271,9 @@ class KeyRemovalConflictError(CwError):
 
 
 class StoreError(CwError):
-    """The store {store} failed: {what}.
+    """A request to the repository {store} failed: {what}.
 
-    Fix: see the evidence; retry when the store answers again.
+    Fix: see the evidence; retry when the repository answers again.
     """
 
     code = "store"
@@ -278,7 +281,7 @@ class StoreError(CwError):
 
 
 class StoreUnreachableError(StoreError):
-    """The store {store} can't be reached: {what}.
+    """The repository {store} can't be reached: {what}.
 
     Fix: check that it is mounted or running, and retry.
     """
@@ -287,7 +290,7 @@ class StoreUnreachableError(StoreError):
 
 
 class StoreFullError(StoreError):
-    """The store {store} is full: {what}.
+    """The repository {store} is full: {what}.
 
     Fix: free space or raise the quota, and retry. A partial write never counts as a snapshot.
     """
@@ -296,7 +299,7 @@ class StoreFullError(StoreError):
 
 
 class StoreReadOnlyError(StoreError):
-    """The store {store} is read-only: {what}.
+    """The repository {store} is read-only: {what}.
 
     Fix: make its file system writable, or use another repository.
     """
@@ -305,7 +308,7 @@ class StoreReadOnlyError(StoreError):
 
 
 class StoreNotPermittedError(StoreError):
-    """The store {store} refused: {what}.
+    """Access to the repository {store} was refused: {what}.
 
     Fix: give this user read and write permission, or run as the repository's owner.
     """
@@ -315,17 +318,17 @@ class StoreNotPermittedError(StoreError):
 
 
 class StoreKeysError(StoreNotPermittedError):
-    """The store {store} did not accept the S3 credentials: {what}.
+    """The S3 server of {store} did not accept the S3 credentials: {what}.
 
-    Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE. With a
-    role, check that its service answers on this node.
+    Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE. With an
+    IAM role, check that the role's credential service answers on this node.
     """
 
     code = "store-keys"
 
 
 class StoreDeniedError(StoreNotPermittedError):
-    """The store {store} denied access: {what}.
+    """The S3 server of {store} denied access: {what}.
 
     Fix: the credentials need s3:ListBucket on the bucket, and s3:GetObject, s3:PutObject and s3:DeleteObject
     on everything below the prefix.
@@ -335,7 +338,7 @@ class StoreDeniedError(StoreNotPermittedError):
 
 
 class StoreCertificateError(StoreError):
-    """The store {store} showed a certificate that can't be trusted: {what}.
+    """The S3 server of {store} showed a certificate that can't be trusted: {what}.
 
     Fix: name the file of its certificate authority with `ca=` in the address, or in AWS_CA_BUNDLE.
     """
@@ -360,7 +363,7 @@ class RepositoryNotFoundError(CwError):
     """There is no repository at {store}.
 
     Fix: check the address, and that its file system is mounted. Create a repository with
-    `cw-snapshot repo init` only if there never was one.
+    `cw-snapshot repo init` only if this address never had a repository.
     """
 
     code = "repository-not-found"
@@ -380,7 +383,7 @@ class RepositoryExistsError(CwError):
 class SameRepositoryError(CwError):
     """{target} is the repository {source} itself; there is nothing to copy.
 
-    Fix: name another one with `--to-repo`; `cw-snapshot repo init --repo URL` creates it.
+    Fix: name another repository with `--to-repo`; `cw-snapshot repo init --repo URL` creates it.
     """
 
     code = "same-repository"
@@ -433,7 +436,7 @@ class NameTakenError(CwError):
 class WrongKindError(CwError):
     """{entry} is {found}, not {wanted}.
 
-    Fix: use another name: snapshots, checkpoints and weights never share one. `cw-snapshot list` shows the
+    Fix: use another name: snapshots, checkpoints and weights never share a name. `cw-snapshot list` shows the
     kind of each entry.
     """
 
@@ -454,7 +457,7 @@ class SnapshotPinnedError(CwError):
 class SeveralOwnersError(CwError):
     """The job id {job} has been used by several owners: {owners}.
 
-    Fix: say whose you mean, as in `latest:{job}@{example}`.
+    Fix: name the owner, as in `latest:{job}@{example}`.
     """
 
     code = "several-owners"
@@ -472,7 +475,8 @@ class SnapshotAmbiguousError(CwError):
 
 
 class LibcryptoMissingError(CwError):
-    """An encrypted repository needs OpenSSL's libcrypto, 1.1 or newer, and none of these has it: {tried}.
+    """An encrypted repository needs OpenSSL's libcrypto, 1.1 or newer, which could not be loaded from any of
+    these: {tried}.
 
     Fix: `apt-get install libssl3`, or `dnf install openssl-libs`.
     """
@@ -481,7 +485,7 @@ class LibcryptoMissingError(CwError):
 
 
 class MemoryBudgetError(CwError):
-    """A memory budget of {given} MiB is too small to store a snapshot; it takes at least {needed} MiB.
+    """A memory budget of {given} MiB is too small to store a snapshot; the minimum is {needed} MiB.
 
     Fix: raise `--limit-memory`.
     """
@@ -526,18 +530,19 @@ class PrunedMeanwhileError(CwError):
 
 
 class NoRoomToPruneError(StoreFullError):
-    """The store {store} is so full that a prune can't even record which data to delete: {what}.
+    """The repository {store} is so full that a prune can't even record which data to delete: {what}.
 
     Fix: `cw-snapshot rm` a snapshot, which may free enough space, and prune again. Otherwise stop everything
-    that uses the repository, and run `cw-snapshot repo prune --alone --free-after 0`, which frees before it
-    writes.
+    that uses the repository, and run `cw-snapshot repo prune --alone --free-after 0`, which deletes data
+    before it writes anything.
     """
 
     code = "no-room-to-condemn"
 
 
 class PruneRefusedError(IntegrityError):
-    """Nothing was pruned: {count} objects are damaged or missing, so it is unknown what the snapshots need.
+    """Nothing was pruned: {count} objects are damaged or missing, so the prune can't tell which data the
+    snapshots need.
 
     Fix: `cw-snapshot repo repair-index` repairs indexes. Use `cw-snapshot rm` to delete a snapshot that can't
     be repaired.

@@ -32,7 +32,7 @@ _LAST_LINES = 10
 class NoResultError(CwError):
     """The process {pid} that ran `{command}` {how} without a result.
 
-    Fix: `cw-snapshot status` shows how far it got, and `cw-snapshot ps` whether the job runs.
+    Fix: `cw-snapshot status` shows how far the operation got, and `cw-snapshot ps` whether the job runs.
     """
 
     code = "no-result"

@@ -95,7 +95,7 @@ class CertificateAuthority(KeyPair):
         if not signs or certificate.issuer != certificate.subject:
             raise ValueError("it is not a self-signed CA certificate")
         if key.public_key() != certificate.public_key():
-            raise ValueError("its key is another certificate's")
+            raise ValueError("its private key belongs to another certificate")
         return cls(certificate, key)
 
     def node(self, *hosts: str, key: PrivateKey | None = None, valid: timedelta | None = None) -> KeyPair:
@@ -153,7 +153,7 @@ def load_key(pem: bytes) -> PrivateKey:
     try:
         key = serialization.load_pem_private_key(pem, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # TypeError: it has a password
-        raise ValueError("it has no open private key in PEM form") from error
+        raise ValueError("it has no unencrypted private key in PEM form") from error
     if not isinstance(key, PrivateKey):
         raise ValueError("its key is neither an ECDSA nor an RSA key")
     return key

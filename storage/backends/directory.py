@@ -56,7 +56,8 @@ man page documents EPERM, but FUSE servers may return anything. After a real fau
 class StoreUnsuitableError(StoreError):
     """The file system of {store} can't hold a repository: {what}.
 
-    Fix: use one that can rename files. If this is a mounted bucket, address it as `s3://BUCKET/PREFIX`.
+    Fix: use a file system that can rename files. If the directory is a mounted bucket, address it as
+    `s3://BUCKET/PREFIX`.
     """
 
     code = "store-unsuitable"
@@ -291,7 +292,7 @@ class DirectoryBackend(Backend):
 
     def _check_root(self) -> None:
         if not self._root.is_dir():
-            raise StoreUnreachableError(store=self.location, what="the directory is not there")
+            raise StoreUnreachableError(store=self.location, what="the directory does not exist")
 
     @contextmanager
     def _safe_path(

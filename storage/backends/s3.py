@@ -279,7 +279,7 @@ class S3Backend(Backend):
         with suppress(StoreNotPermittedError):  # append-only keys
             self.delete(name)
         if kept != data:
-            what = "it does not give back the bytes that were stored"
+            what = "the S3 server does not return the bytes that were stored"
             raise StoreError(store=self.location, what=what, evidence=[name])
 
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:

@@ -128,14 +128,14 @@ def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
     """Return the value of option `name`, which must be one of `choices`. The first choice is the default."""
     value = given.get(name, choices[0])
     if value not in choices:
-        raise ValueError(f"{name} is one of {', '.join(sorted(choices))}, not {value[:20]!r}")
+        raise ValueError(f"{name} must be one of {', '.join(sorted(choices))}, not {value[:20]!r}")
     return value
 
 
 def _endpoint(value: str) -> str:
     parts = urlsplit(value)
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
-        raise ValueError("endpoint is http://HOST:PORT or https://HOST:PORT, without keys")
+        raise ValueError("endpoint must be http://HOST:PORT or https://HOST:PORT, without keys")
     return value.rstrip("/")
 
 
@@ -146,11 +146,11 @@ def _kms_key(given: dict[str, str]) -> str | None:
     if given.get("sse") not in _KMS_ENCRYPTIONS:
         raise ValueError("sse_kms_key_id needs sse=aws:kms")
     if not _KMS_KEY.fullmatch(key):
-        raise ValueError("sse_kms_key_id is a key's id, ARN or alias, without spaces")
+        raise ValueError("sse_kms_key_id must be a key's id, ARN or alias, without spaces")
     return key
 
 
 def _seconds(value: str) -> timedelta:
     if not value.isascii() or not value.isdigit() or len(value) > 6:
-        raise ValueError(f"patience is a whole number of seconds, not {value[:20]!r}")
+        raise ValueError(f"patience must be a whole number of seconds, not {value[:20]!r}")
     return timedelta(seconds=int(value))

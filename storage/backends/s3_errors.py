@@ -105,7 +105,7 @@ CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError, HTTP
 
 
 class BucketElsewhereError(StoreError):
-    """The store {store} says that the bucket is elsewhere: {what}.
+    """The S3 server of {store} says that the bucket is in another region or at another endpoint: {what}.
 
     Fix: give the bucket's `region=` in the address, and the `endpoint=` of that region if there is one.
     """
@@ -114,7 +114,7 @@ class BucketElsewhereError(StoreError):
 
 
 class PathStyleRefusedError(StoreError):
-    """The store {store} wants the bucket in the host name, and not in the path: {what}.
+    """The S3 server of {store} wants the bucket in the host name, and not in the path: {what}.
 
     Fix: give `path_style=false` in the address, or `addressing_style = virtual` in the AWS profile. The
     endpoint must then be a name, and the bucket's name must be valid in DNS.
@@ -124,9 +124,9 @@ class PathStyleRefusedError(StoreError):
 
 
 class KmsKeyError(StoreError):
-    """The store {store} can't use the key for its server-side encryption: {what}.
+    """The S3 server of {store} can't use the key for its server-side encryption: {what}.
 
-    Fix: enable that key, or give the ARN of another in the bucket's region as `sse_kms_key_id=` in the
+    Fix: enable that key, or give the ARN of another key in the bucket's region as `sse_kms_key_id=` in the
     address. Objects can be read only with the key that they were stored with.
     """
 
@@ -157,9 +157,14 @@ def fix_for_refused_upload(error: StoreError, address: S3Address) -> str:
         return error.fix
     fixes = []
     if address.checksum != "auto":
-        fixes.append(f"remove `checksum={address.checksum}` from the address: the store may need another")
+        fixes.append(
+            f"remove `checksum={address.checksum}` from the address: the S3 server may need another "
+            "kind of checksum"
+        )
     if address.sse:
-        fixes.append(f"remove `sse={address.sse}` from the address: the store may not offer that encryption")
+        fixes.append(
+            f"remove `sse={address.sse}` from the address: the S3 server may not offer that encryption"
+        )
     return "; or ".join(fixes) + "." if fixes else error.fix
 
 
@@ -189,7 +194,7 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
     if code == "NoSuchBucket":
         return BucketNotFoundError(store=store, bucket=bucket, evidence=evidence)
     if code == "RequestTimeTooSkewed":
-        what += " (the clocks of this machine and the store differ)"
+        what += " (the clocks of this machine and the S3 server differ)"
     if region := error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region"):
         evidence.append(f"the bucket's region is {region[:40]}")
     kinds = {

@@ -1,6 +1,8 @@
 """Opening names below a repository's directory without following another user's symbolic links.
 
 Anyone who can write to the directory could otherwise make root read, write and delete files anywhere.
+
+Only root's symbolic links, in directories that only root can write, are followed.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from cw_snapshot.storage.errors import StoreError
 class StoreLinkError(StoreError):
     """{path} is a symbolic link (of uid {uid}) that another user could have put in the repository.
 
-    Fix: remove it, and let only root write the repository's directories.
+    Fix: remove the link, and let only root write the repository's directories.
     """
 
     code = "store-link"

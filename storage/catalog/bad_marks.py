@@ -5,6 +5,8 @@ does not retry a snapshot that failed here.
 
 Damaged packs are marked for deletion, as in a prune: their chunks stay readable, but takes store them again.
 Otherwise one flipped bit in data that a job never changes would damage all its later snapshots.
+
+A damaged pack stays as long as a snapshot needs a damaged chunk that has no other copy.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A tree's *locations* list the packs that its take stored or reused. The chunks that another tree of its group
 stored are in that tree's locations. Locations are never updated, so what a prune has moved since, and all
 of a snapshot from before there were locations, is found only in the repository's index objects.
+
+A reader reads the trash, then the tree's locations, then the locations of its group, until it has found every
+chunk. It searches the index objects if the locations are missing or damaged, if a pack is gone, or if a prune
+may delete a pack within the hour by the reader's clock. It loads the whole index only if chunks are still
+missing, or to find another copy of a damaged chunk.
 """
 
 from __future__ import annotations

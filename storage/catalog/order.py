@@ -113,7 +113,9 @@ def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
         assert commit is not None
         name, at = f"{commit.job}/{commit.snapshot}", f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
         if commit.created > now + _REPORTED_SKEW:
-            notes.append(f"{name}: its time is {at}, in the future: a clock is wrong, or was")
+            notes.append(
+                f"{name}: its time is {at}, in the future: a clock is wrong, or was wrong during the take"
+            )
         elif before and before.job == commit.job and commit.created < before.created:
             notes.append(
                 f"{name}: its time is {at}, earlier than that of the snapshot before it, {before.snapshot}: "

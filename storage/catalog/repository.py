@@ -115,7 +115,7 @@ class Repository:
         for prefix in (layout.PACKS, layout.SNAPSHOTS):
             for found in backend.list(prefix):
                 raise RepositoryExistsError(
-                    store=backend.location, what=f"it has no config, but {found.name}"
+                    store=backend.location, what=f"the object `config` is missing, but {found.name} exists"
                 )
         backend.check_writable()
         conditional = _supports_conditional_writes(backend)

@@ -4,6 +4,8 @@ A rule such as `daily=7` keeps the newest snapshot of each of the last seven day
 are fewer such days, it also keeps the job's oldest snapshot, so that the history is as long as it can be. A
 snapshot stays if any rule keeps it. Whatever the rules say, a job's newest snapshot that is not marked as bad
 stays, and so does every one that a user has pinned (protected from deletion).
+
+The snapshot with the latest time also stays, until a take has seen that snapshot.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ def store_clock(backend: Backend) -> float:
     finally:
         with suppress(StoreNotPermittedError):
             backend.delete(name)
-    raise StoreError(store=backend.location, what="it does not list what was stored a moment ago")
+    raise StoreError(store=backend.location, what="its listing lacks an object that was stored a moment ago")
 
 
 def may_delete(backend: Backend) -> bool:

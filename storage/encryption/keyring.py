@@ -1,5 +1,8 @@
 """The stored keys of one encrypted repository, each a copy of its master key encrypted with one passphrase or
 key file: finding the one that a user's secret opens, and adding and removing them.
+
+A command that was given a key refuses a repository that is not encrypted. Anyone who can write to the
+repository could have put another `config` there, to be sent the next snapshots in the clear.
 """
 
 from __future__ import annotations

@@ -169,7 +169,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
             document=document,
         )
         if key.id != name.rpartition("/")[2]:
-            raise ValueError(f"it is that of {key.id}")
+            raise ValueError(f"it holds the key {key.id} instead")
         return key
     except (ValueError, OverflowError) as error:
         raise KeyDamagedError(name=name, what=str(error)) from error

@@ -204,7 +204,7 @@ def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Co
             raise ForeignObjectError(name=ref.name, found=owner[:80], expected=cipher.repository_id)
         commit = _parse_commit(fields)
         if commit.ref != ref:
-            raise ValueError(f"it is that of {commit.ref.name}")
+            raise ValueError(f"it holds the commit {commit.ref.name} instead")
         return commit
     except ValueError as error:
         raise CommitDamagedError(name=ref.name, what=str(error)) from error

@@ -2,6 +2,10 @@
 
 In an encrypted repository, all of it but the id is encrypted. Somebody who knew the parameters could compute
 the chunks of pages that they know, and test whether the repository holds them.
+
+`repo init` finds `capabilities.conditional_writes` by creating an object below `probes/` twice. Without
+conditional writes, a commit checks first and then writes, so only one coordinator may commit. With
+conditional writes, the probe is repeated before each commit, in case the server has changed.
 """
 
 from __future__ import annotations

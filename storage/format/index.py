@@ -5,6 +5,12 @@
     entries the footers of these packs, one after the other
 
 An index object is only a copy of pack footers: it can be lost and rebuilt.
+
+In memory, the index is sorted arrays of 49 bytes per chunk.
+
+A damaged index object blocks neither takes nor restores: its contents are read from the footers of all packs
+that no intact index names. Takes don't rely on packs found in this way, because some may belong to dead
+takes.
 """
 
 from __future__ import annotations

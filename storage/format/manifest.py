@@ -6,6 +6,10 @@ chunks that each stream consists of.
 
 The JSON header holds the caller's metadata and the table of streams; each stream owns a range
 of the extents. An extent is a run of pages that is one chunk, or ZERO.
+
+A reader refuses a payload of more than 4 MiB + 256 times its frame. So if the payload compresses better than
+256 to 1, the writer uses a window of 1 KiB, with which each block of 1 KiB needs 4 bytes. A manifest of 64
+KiB thus decompresses to 20 MiB at most. A crafted JSON header can take 25 times its size in memory.
 """
 
 from __future__ import annotations
@@ -272,7 +276,7 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
     """
     start, pages, chunk = extents["start"], extents["pages"].astype(np.uint64), extents["chunk"]
     if (pages == 0).any() or (start % PAGE_SIZE != 0).any():
-        raise ValueError("an extent is not made of whole pages")
+        raise ValueError("a listed address range is not made of whole pages")
     if (start // PAGE_SIZE + pages > ADDRESS_LIMIT // PAGE_SIZE).any():
         raise ValueError("an extent reaches beyond the last address")
     data = chunk != ZERO

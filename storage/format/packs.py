@@ -7,6 +7,10 @@
 
 In an encrypted pack each frame, and the footer as a whole, is encrypted (`encryption/cipher.py`).
 All integers are little-endian. docs/internals/repository.md has the offsets.
+
+A job that stores checkpoints, or runs a prune or a copy, may be restored while it fills a pack that its
+earlier incarnation has completed with other chunks. So all packs but a take's are encrypted again when they
+are full, with a salt that is chosen only then.
 """
 
 from __future__ import annotations

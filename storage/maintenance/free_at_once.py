@@ -11,6 +11,15 @@ entries that it has expired, if it can prove that nobody needs them (docs/intern
 A writer stores its manifest, then reads the trash, and then commits. So either the second search finds its
 manifest, or the writer finds the mark and does not rely on the pack. Whatever is not freed here, also after a
 kill at any instant, is left to a prune.
+
+The search reads every manifest, because a prune may keep any one copy of a chunk. It is repeated every second
+while packs are deleted. If a manifest can't be read, nothing is freed. A take is safe, because it relies only
+on chunks of its previous snapshot, whose manifest the search has found.
+
+Writers of earlier releases don't read the marks at their end. Such a writer loses its entry if it reuses a
+marked pack, and stores its manifest and checks its packs within the second before that pack's deletion. That
+needs the same name, or a take of 0.1.0 with the same pages. So an earlier release's Publisher must not share
+its name with a newer Publisher.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ Prunes and some readers read all index objects, so there should be few. A merge 
 all its content to another, so each pack is always in at least one. A reader that finds one gone lists them
 again. Each new object has a unique name, even for identical content: otherwise two concurrent merges could
 each delete an object that the other has just written.
+
+Index objects are replaced without a grace period. Readers always list them twice, because one listing may
+miss both the old and the new object.
 """
 
 from __future__ import annotations

@@ -15,6 +15,11 @@ A store may be too full to accept a single byte, so we delete what we can before
 
 There are no locks: docs/internals/repository.md says why nothing is lost. A prune may be killed at any
 instant and run again.
+
+Manifests are not marked while they are younger than the grace period, because their take may still run.
+Hints, and unneeded locations and metadata, are deleted without a mark once they are older than the grace
+period: a reader that lacks them is only slower. The time of a full repository is estimated, too early but
+never too late.
 """
 
 from __future__ import annotations
@@ -250,7 +255,7 @@ def scan_repository(
     for found in repository.backend.list(layout.PACKS):
         if (digest := layout.digest_of(found.name)) is not None:
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified
-    log(f"reading what {len(refs)} snapshots need")
+    log(f"finding the data that {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in going], threads)
     for packs in repository.iter_indexes(problems.append):
         for pack in packs:
@@ -497,7 +502,7 @@ class _PruneRun:
         found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if left else ())
         wanted = (detached(pack) for pack in found if pack.digest in left)
         while left and (part := list(islice(wanted, min(len(left), _REPACK_BATCH)))):
-            self._log(f"copying what is needed out of {len(left)} packs")
+            self._log(f"copying the data that snapshots still need out of {len(left)} packs")
             infos = [left.pop(pack.digest) for pack in part]
             copied = repack(
                 self._repository, part, scan.needed, threads=self._options.threads, sizes=self._sizes

@@ -10,6 +10,10 @@ most of it is unneeded it is *retired*: takes stop reusing it, so it goes with t
 
 A mark is never taken back, because another prune may be about to delete the pack. If a snapshot needs chunks
 that only a marked pack has, they are copied to a new one.
+
+A chunk that a live (unmarked) pack also has is not needed in a marked pack. Interim and unindexed packs are
+not marked while they are younger than the grace period, because their take may still run. Other packs are
+spared for an hour.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ abort the long takes of the others. So scheduled prunes leave empty objects, whi
     prunes/grace-<seconds>-<random>   a runner needs this grace period
 
 Neither is a lock: if they are lost or ignored, no snapshot is harmed.
+
+A turn lasts 50 minutes, and a running prune renews its turn every 40 minutes. Of two prunes that begin
+together, the earlier object wins. The winner uses the longest grace period of the `grace-` objects, each of
+which counts for its period and 150 minutes more.
 """
 
 from __future__ import annotations

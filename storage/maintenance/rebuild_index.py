@@ -1,5 +1,9 @@
 """Rebuilding the index, which says in which pack each chunk is, from the list of chunks at the end of each
 pack.
+
+The same packs give the same index object, so a damaged object is rebuilt under its own name, unless a prune
+wrote it. The new index is written before damaged objects are deleted. An index of a newer version is left
+alone.
 """
 
 from __future__ import annotations

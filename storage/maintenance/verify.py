@@ -2,6 +2,8 @@
 
 Problems are collected, not raised, so that one run reports them all. Errors of the store itself (it does not
 answer, it refuses) are raised: they say nothing about the snapshot.
+
+Only the index objects that the commit names are read, unless chunks must be searched for.
 """
 
 from __future__ import annotations
@@ -294,7 +296,7 @@ class Verification:
             self.report(problem, harms=not isinstance(problem, PackDamagedError))
             return
         if not all(np.array_equal(entries[key], pack.entries[key]) for key in ("id", "offset", "stored")):
-            what = "its footer does not list what the index says"
+            what = "the pack's own list of chunks differs from the repository's index"
             self.report(PackDamagedError(name=name, what=what), harms=False)
 
     def _read_back(self, packs: Sequence[IndexedPack], table: ChunkTable) -> None:

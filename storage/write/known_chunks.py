@@ -1,4 +1,12 @@
-"""Deduplication against a tree's earlier takes, on its own node and without the repository's index."""
+"""Deduplication against a tree's earlier takes, on its own node and without the repository's index.
+
+Before the pause, a take finds the chunks of its tree in the job's previous snapshot, as a reader does
+(`locations.py`). It also reads its group's hints, except hints that equal that snapshot's locations. So it
+does not find the chunks of other jobs, or of the job's older snapshots.
+
+The chunks of missing, truncated or marked packs are stored again, which also repairs older snapshots. The
+index is searched for these chunks only if that is faster than storing them.
+"""
 
 from __future__ import annotations
 

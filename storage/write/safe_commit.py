@@ -119,7 +119,7 @@ def _create_safely(
         try:
             _recheck(repository, nodes)
         except CwError as error:
-            error.evidence.append(f"{ref.job}/{ref.snapshot} was committed and is deleted again")
+            error.evidence.append(f"{ref.job}/{ref.snapshot} was committed, but has been deleted again")
             repository.backend.delete(ref.name)
             raise
 
@@ -171,7 +171,9 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     avoid = repository.list_packs().keys() if unreadable else trash.marked_among(ending, ())
     for node in nodes:
         if any(node.digest in entry.manifests for entry in ending):
-            raise PrunedMeanwhileError(what=f"a prune has given up the manifest of {node.node}")
+            raise PrunedMeanwhileError(
+                what=f"a prune has deleted the manifest of {node.node}, or is about to"
+            )
         try:
             manifest = load_manifest(repository, node.ref)
         except IntegrityError as error:
@@ -180,5 +182,7 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
         search.in_locations(node.ref)
         search.in_index()
         if gone := len(search.missing):
-            raise PrunedMeanwhileError(what=f"a prune has given up {gone} chunks that {node.node} relied on")
+            raise PrunedMeanwhileError(
+                what=f"a prune has deleted {gone} chunks that {node.node} relied on, or is about to"
+            )
     return begun

@@ -19,9 +19,11 @@ from cw_snapshot.errors import ExitCode
     ExitCode.UNREACHABLE,
     meanings={
         ExitCode.OK: "the operation was aborted and has ended",
-        ExitCode.REFUSED: "it has ended already, or it runs on another machine and there is no cluster store",
-        ExitCode.UNREACHABLE: "the cluster's store does not answer",
-        ExitCode.ABORTED: "its command died, or the wait for it was interrupted",
+        ExitCode.REFUSED: (
+            "the operation has ended already, or runs on another machine and there is no cluster store"
+        ),
+        ExitCode.UNREACHABLE: "the cluster store does not answer",
+        ExitCode.ABORTED: "the operation's command died, or the wait for the operation was interrupted",
         ExitCode.NOT_FOUND: "no such operation",
     },
 )
@@ -34,8 +36,11 @@ def abort_command(context: CommandContext, operation: str) -> None:
     migration the job keeps running. An aborted restore kills what it started, on all nodes. The operation's
     command receives SIGTERM and exits as if you had sent the signal from a terminal.
 
-    With a cluster store, the command may run on any machine. It then hears of the abort within 2 s, or when
-    the job's pause is over.
+    With a cluster store, the operation may run on any machine. Its command then learns of the abort within 2
+    s, or when the job's pause is over.
+
+    \b
+    cw-snapshot abort latest:llama
     """
     context.store()
     found = locate(context.settings, operation)

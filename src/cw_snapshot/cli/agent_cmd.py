@@ -23,7 +23,12 @@ _file = GivenPath()
 @click.option("--certificate", type=_file, help="Certificate of this node.")
 @click.option("--key", type=_file, help="Private key of this node.")
 @click.option("--user-socket", type=_file, help="Serve ordinary users on this unix socket.")
-@click.option("--standby-dir", type=_file, metavar="DIR", help="Serve containers that mount this folder.")
+@click.option(
+    "--standby-dir",
+    type=_file,
+    metavar="DIR",
+    help="Put cw-standby in this folder, and serve the containers that mount the folder.",
+)
 def agent_command(
     context: CommandContext,
     node: str | None,
@@ -34,12 +39,15 @@ def agent_command(
     user_socket: Path | None,
     standby_dir: Path | None,
 ) -> None:
-    """Serve the coordinator, users and containers on this node, until SIGTERM.
+    """Run this node's agent, which serves the coordinator, users and containers, until SIGTERM.
 
     On the network, the agent requires mutual TLS and accepts only callers with a certificate for
-    cw-snapshot-coordinator. With --user-socket or --standby-dir, it can do without the network: leave out
-    --node, --listen, --authority, --certificate and --key. It prints `ready` once it is listening, and
-    reloads these three files when they change.
+    cw-snapshot-coordinator. With --user-socket or --standby-dir, the agent can run without the network: leave
+    out --node, --listen, --authority, --certificate and --key. The agent prints `ready` once it is listening.
+    It reloads the authority, certificate and key when their files change.
+
+    \b
+    cw-snapshot agent --user-socket /run/cw-snapshot/agent.sock
     """
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
@@ -63,7 +71,7 @@ def agent_command(
 
         identity = TlsIdentity(authority, certificate, key).for_node(node)
         if identity.node != node:
-            note(f"this node is {identity.node}, as in its certificate, and not {node}")
+            note(f"the certificate names this node {identity.node}, but --node says {node}")
         node = identity.node
         server = serve(Agent(node, context.settings), listen, identity, lambda: None)
         reload_in_background(identity)

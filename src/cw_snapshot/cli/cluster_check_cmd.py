@@ -18,7 +18,10 @@ def check_command(context: CommandContext, file: Path | None) -> None:
     """Check the cluster FILE (default: the configured one) and report every error with its key.
 
     Mistakes that other commands only warn of are errors here: unknown and repeated keys, repeated addresses,
-    spares that are no nodes. The TLS files are checked too. No node is called; `doctor` does that.
+    spares that are not among the nodes. The TLS files are checked too. No node is called; `doctor` does that.
+
+    \b
+    cw-snapshot cluster check /etc/cw-snapshot/cluster.json
     """
     with heavy_imports():
         from cw_snapshot.coordinator.cluster.agents import NoClusterError

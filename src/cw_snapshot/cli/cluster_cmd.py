@@ -16,9 +16,9 @@ CLUSTER_COMMANDS = {
     "nodes": "list the nodes, their jobs, and which are spares, drained or off",
     "drain": "take nodes out of service",
     "resume": "put repaired nodes back in service",
-    "publish": "make this machine's nodes and spares those of the cluster",
-    "import": "move this machine's records into the cluster's store",
-    "export": "copy the store's records to this machine",
+    "publish": "write the cluster file's nodes and spares to the cluster store",
+    "import": "move this machine's records into the cluster store",
+    "export": "copy the cluster store's records to this machine",
 }
 
 

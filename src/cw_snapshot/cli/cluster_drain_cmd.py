@@ -15,13 +15,18 @@ from cw_snapshot.errors import ExitCode
     "drain", ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, meanings={ExitCode.NOT_FOUND: "there is no such node"}
 )
 @settings_options("cluster")
-@click.option("--reason", metavar="TEXT", help="Why; shown wherever the node is passed over.")
+@click.option(
+    "--reason", metavar="TEXT", help="The reason for the drain. Commands show it when they skip the node."
+)
 @click.argument("nodes", type=NodeNames())
 def drain_command(context: CommandContext, reason: str | None, nodes: list[str]) -> None:
-    """Take NODES (A,B) out of service: they are no spares until `cluster resume`.
+    """Take NODES (A,B) out of service: they are not used as spares until `cluster resume`.
 
-    Their jobs keep running. A policy with `migrate: {on: [drain]}` moves them off, and so does `migrate`.
-    With a cluster store this holds for all machines. Slurm is not told.
+    Their jobs keep running. A policy with `migrate: {on: [drain]}` moves the jobs off, and so does `migrate`.
+    With a cluster store, all machines see the drain. Slurm is not told.
+
+    \b
+    cw-snapshot cluster drain n3,n4 --reason 'ECC errors'
     """
     from cw_snapshot.coordinator.records import audit
 

@@ -13,11 +13,15 @@ from cw_snapshot.errors import ExitCode
 @settings_options("cluster")
 @click.option("--plan", is_flag=True, help="Only show what would be done.")
 def export_command(context: CommandContext, plan: bool) -> int:
-    """Copy the cluster's store into this machine's state directory, to go on without a store: the records of
-    jobs, their open migrations, the policies' state and budgets, and drained nodes.
+    """Copy the cluster store's records into this machine's state directory, to go on without a cluster store.
+    That copies the records of jobs, their open migrations, the policies' state and budgets, and drained
+    nodes.
 
-    Stop the policy runners first, and take `store` out of the cluster file afterwards. The store and the jobs
-    are not touched. The command can be repeated, and `cluster import` leads back.
+    Stop the policy runners first, and take `store` out of the cluster file afterwards. The cluster store and
+    the jobs are not touched. The command can be repeated, and `cluster import` reverses it.
+
+    \b
+    cw-snapshot cluster export --plan
     """
     with heavy_imports():
         from cw_snapshot.coordinator.admin.import_export.transfer import export_records

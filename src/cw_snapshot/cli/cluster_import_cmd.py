@@ -1,4 +1,4 @@
-"""`cw-snapshot cluster import`: move this machine's records into the cluster's store."""
+"""`cw-snapshot cluster import`: move this machine's records into the cluster store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MEANINGS = {
     ExitCode.REFUSED: "some records failed, and the others were copied",
-    ExitCode.UNREACHABLE: "the cluster's store does not answer",
+    ExitCode.UNREACHABLE: "the cluster store does not answer",
 }
 
 
@@ -26,14 +26,18 @@ MEANINGS = {
 @settings_options("repository", "cluster")
 @click.option("--plan", is_flag=True, help="Only show what would be done.")
 def import_command(context: CommandContext, plan: bool) -> int:
-    """Move this machine's records of jobs on nodes into the cluster's store, with their open migrations, the
-    policies' state and budgets, drained nodes, and the list of nodes that always probe. Run it on each
-    machine that has started such jobs.
+    """Move this machine's records of jobs on nodes into the cluster store, with their open migrations, the
+    policies' state and budgets, drained nodes, and the list of nodes that always probe. Run this command on
+    each machine that has started such jobs.
 
-    Of two records of a job, the one that the nodes confirm wins. A running job that no record describes gets
-    one from the nodes and its newest snapshot, which repairs a store that was restored from a backup.
+    If a job has two records, the record that the nodes confirm wins. A running job without a record gets a
+    new record, built from the nodes and the job's newest snapshot. That repairs a cluster store that was
+    restored from a backup.
 
     Jobs are not touched. The command can be repeated.
+
+    \b
+    cw-snapshot cluster import --plan
     """
     with heavy_imports():
         from cw_snapshot.coordinator.admin.import_export.transfer import import_records

@@ -15,17 +15,29 @@ from cw_snapshot.errors import ExitCode
 @command("init", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the folder has an authority already"})
 @settings_options()
 @folder_option
-@click.option("--days", type=DAYS, default=AUTHORITY_DAYS, metavar="N", help="How long it is valid (3650).")
+@click.option(
+    "--days",
+    type=DAYS,
+    default=AUTHORITY_DAYS,
+    metavar="N",
+    help="How many days the authority is valid (3650).",
+)
 def init_command(context: CommandContext, folder: Path, days: int) -> None:
     """Create a cluster's certificate authority.
 
     This is the first of three commands that set up a cluster; `cluster issue` and `cluster write` follow. The
     authority's key grants root on every node, and stays on this machine.
+
+    \b
+    cw-snapshot cluster init
     """
     with heavy_imports():
         from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
 
     end = SetupFolder(folder).init(timedelta(days=days)).certificate.not_valid_after_utc
     done = f"Created the authority in {folder}/authority, valid until {end:%Y-%m-%d}."
-    step = "issue the nodes' files, by name or with --slurm", [command_line("issue 'gpu[001-128]'", folder)]
+    step = (
+        "issue the nodes' certificates, by name or with --slurm",
+        [command_line("issue 'gpu[001-128]'", folder)],
+    )
     report(context, "cluster-init", {"folder": str(folder), "expires": end.isoformat()}, done, [step])

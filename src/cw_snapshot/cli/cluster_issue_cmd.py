@@ -33,10 +33,14 @@ from cw_snapshot.errors import ExitCode, UsageError
 @settings_options()
 @folder_option
 @host_options
-@click.option("--etcd", metavar="HOSTS", help="Issue the files of these etcd members too.")
-@click.option("--all", "everybody", is_flag=True, help="Renew all that were issued before.")
+@click.option("--etcd", metavar="HOSTS", help="Also issue certificates for these etcd members.")
+@click.option("--all", "everybody", is_flag=True, help="Renew all certificates that were issued before.")
 @click.option(
-    "--days", type=DAYS, default=CERTIFICATE_DAYS, metavar="N", help="How long they are valid (365)."
+    "--days",
+    type=DAYS,
+    default=CERTIFICATE_DAYS,
+    metavar="N",
+    help="How many days the certificates are valid (365).",
 )
 def issue_command(
     context: CommandContext,

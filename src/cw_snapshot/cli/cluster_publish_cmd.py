@@ -21,16 +21,24 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @settings_options("cluster")
 def publish_command(context: CommandContext) -> None:
-    """Write the nodes and spares of this machine's cluster file to the cluster's store.
+    """Write the nodes and spares of this machine's cluster file to the cluster store.
 
     All machines choose spares from what is published, and warn if their own file differs. Run this after you
     have changed `nodes` or `spares`, and copy the file to the other machines.
+
+    \b
+    cw-snapshot cluster publish
     """
     from cw_snapshot.coordinator.records import audit
 
     members = open_membership(context)
     if not members.shared:
-        raise UsageError(what="the cluster file names no `store`, so its nodes and spares count as they are")
+        raise UsageError(
+            what=(
+                "the cluster file has no `store` key, so there is nothing to publish: commands use the "
+                "file's nodes and spares directly"
+            )
+        )
     own, before = members.own, None
     with audit.action(context.settings, "publish"):
         with suppress(StateDamagedError):

@@ -19,8 +19,11 @@ def resume_command(context: CommandContext, nodes: list[str]) -> None:
     """Put repaired NODES (A,B) back in service.
 
     This ends their drain, and deletes their files NODE.drain, NODE.fenced and NODE.off as this machine sees
-    them. Run it before a fenced node is powered on, and after its jobs have been recovered: their proof of
-    death goes too. Slurm is not told.
+    them. Run this command before a fenced node is powered on. Recover the node's jobs first, because these
+    files are the proof that the node is dead. Slurm is not told.
+
+    \b
+    cw-snapshot cluster resume n3,n4
     """
     from cw_snapshot.coordinator.records import audit
 

@@ -21,7 +21,11 @@ from cw_snapshot.cli.base.setup_options import (
 from cw_snapshot.errors import ExitCode, UsageError
 
 _STEPS = {
-    "begin": ("Created a new authority; ca.pem now has both.", "ca.pem", "switch"),
+    "begin": (
+        "Created a new authority; ca.pem now has both the old and the new authority.",
+        "ca.pem",
+        "switch",
+    ),
     "switch": (
         "Issued new keys and certificates from the new authority.",
         "coordinator.pem and .key",
@@ -47,20 +51,23 @@ _STEPS = {
     "--days",
     type=DAYS,
     metavar="N",
-    help="The life of the new authority (3650), or of the certificates (365).",
+    help="How many days the new authority (3650) or the new certificates (365) are valid.",
 )
 @click.option("--force", is_flag=True, help="Don't check that all hosts have the files of the step before.")
 @click.argument("step", type=click.Choice(list(_STEPS)), metavar="STEP")
 def rotate_command(context: CommandContext, folder: Path, days: int | None, force: bool, step: str) -> None:
     """Replace the authority and all keys and certificates, while jobs run.
 
-    After each STEP, copy the files to the hosts as it says. The second and the third refuse until every agent
-    and etcd member in the cluster file has those of the step before.
+    After each STEP, copy the files to the hosts as the output says. `switch` and `finish` refuse until every
+    agent and etcd member in the cluster file has the files of the step before.
 
     \b
     begin   create a new authority, and trust both
-    switch  give everybody a key and certificate of the new one
-    finish  stop trusting the old one
+    switch  give everybody a key and certificate from the new authority
+    finish  stop trusting the old authority
+
+    \b
+    cw-snapshot cluster rotate begin
     """
     with heavy_imports():
         from cw_snapshot.coordinator.admin.setup import rotation

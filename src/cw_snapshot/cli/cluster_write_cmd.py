@@ -33,11 +33,23 @@ if TYPE_CHECKING:
 @settings_options()
 @folder_option
 @host_options
-@click.option("--spares", metavar="HOSTS", help="The only nodes that may replace others (default: any idle).")
-@click.option("--witnesses", metavar="HOSTS", help="The nodes that keep leases, if you want to choose them.")
+@click.option(
+    "--spares", metavar="HOSTS", help="The only nodes that may replace other nodes (default: any idle node)."
+)
+@click.option(
+    "--witnesses",
+    metavar="HOSTS",
+    help="The witnesses: the nodes whose agents renew the jobs' leases (default: chosen automatically).",
+)
 @click.option("--etcd", metavar="HOSTS", help="Keep the cluster's state in the etcd with these members.")
-@click.option("--etcd-port", type=PORT, default=2379, metavar="PORT", help="Their port for clients (2379).")
-@click.option("--force", is_flag=True, help="Remove the nodes that are not named from an existing file.")
+@click.option(
+    "--etcd-port", type=PORT, default=2379, metavar="PORT", help="The etcd members' port for clients (2379)."
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="In an existing cluster file, remove the nodes that this command does not name.",
+)
 def write_command(
     context: CommandContext,
     folder: Path,
@@ -54,8 +66,8 @@ def write_command(
 ) -> None:
     """Write the cluster file, DIR/cluster.json, with the nodes HOSTS.
 
-    Without HOSTS, --slurm or --partition, it lists all nodes that `cluster issue` has issued files for. Of an
-    existing file, whatever you don't give stays.
+    Without HOSTS, --slurm or --partition, it lists all nodes that `cluster issue` has issued files for. An
+    existing file keeps the values that you don't give.
 
     \b
     cw-snapshot cluster write --spares 'gpu[127-128]'
@@ -104,17 +116,20 @@ def _next_steps(
     path = setup.cluster_file
     steps: list[Step] = []
     if (other := [node for node, at in file.nodes.items() if issued.get(node) != at]) and setup.has_authority:
-        what = f"issue the files of {compress(other)}, which have none for these addresses"
+        what = f"issue the files of {compress(other)}, which have no certificates for these addresses"
         steps.append((f"{what}, with `{command_line('issue', folder)}`", []))
     if context.settings.cluster != path:
         steps.append(
             (
-                "name it, here or as `cluster:` in config.yaml",
+                "name the cluster file in this variable, or as `cluster:` in config.yaml",
                 [f"export CW_SNAPSHOT_CLUSTER={quote(str(path))}"],
             )
         )
     if old and old.store and (old.nodes, old.spares) != (file.nodes, file.spares):
-        what = "copy it to the other machines that run commands, and tell the store"
+        what = (
+            "copy the cluster file to the other machines that run commands, and publish it to the "
+            "cluster store"
+        )
         steps.append((what, ["cw-snapshot cluster publish"]))
     if old and file.store and not old.store:
         steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))

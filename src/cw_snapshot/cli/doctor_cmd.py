@@ -22,7 +22,7 @@ _MARK = {Severity.OK: "ok  ", Severity.WARNING: "warn", Severity.REFUSAL: "FAIL"
 def as_finding(leftover: Leftover, removed: bool) -> Finding:
     if removed:
         return Finding("leftover", Severity.OK, f"removed: {leftover.what}", leftover.evidence)
-    fix = "`cw-snapshot doctor --fix` removes it"
+    fix = "`cw-snapshot doctor --fix` removes this leftover"
     return Finding("leftover", Severity.WARNING, leftover.what, leftover.evidence, fix)
 
 
@@ -74,10 +74,14 @@ def print_parts(parts: Mapping[str, list[Finding]], titles: Mapping[str, str]) -
 def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check this machine, the configured repository and cluster, and find leftovers of dead operations.
 
-    Of each node of the cluster it checks the name, certificate, version and clock, the ports between it and
-    other nodes, and that it reaches the same repository.
+    For each node of the cluster, doctor checks the name, certificate, version and clock, and the ports to
+    other nodes. It also checks that all nodes reach the same repository.
 
-    Without root, it runs the checks that need none, and says whether an agent serves ordinary users.
+    Without root, doctor runs the checks that need no root, and says whether an agent serves ordinary users.
+
+    \b
+    cw-snapshot doctor
+    cw-snapshot doctor --fix
     """
     from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster, check_repository
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks

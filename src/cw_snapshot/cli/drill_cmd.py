@@ -35,8 +35,8 @@ def parse_run_for(text: str, option: str = "--for") -> timedelta:
     ExitCode.UNREACHABLE,
     meanings={
         ExitCode.OK: "the job was restored, and every rank made progress",
-        ExitCode.REFUSED: "it can't be restored here; see the findings",
-        ExitCode.ABORTED: "it was restored, but made no progress; or the drill was interrupted",
+        ExitCode.REFUSED: "the snapshot can't be restored here; see the findings",
+        ExitCode.ABORTED: "the job was restored, but made no progress; or the drill was interrupted",
     },
 )
 @settings_options("repository", "threads", "trust")
@@ -49,7 +49,10 @@ def parse_run_for(text: str, option: str = "--for") -> timedelta:
 @click.option(
     "--same-step",
     is_flag=True,
-    help="Then kill the drill's last tree, and check that a recovery would go on at the same step.",
+    help=(
+        "Also simulate a node's death: kill the drill's last tree, and check that a recovery would go "
+        "on at the same step."
+    ),
 )
 @click.argument("snapshot", metavar="SNAP")
 def drill_command(
@@ -59,6 +62,9 @@ def drill_command(
 
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
     memory and are discarded. It needs as much memory and CPU as the job.
+
+    \b
+    cw-snapshot drill latest:llama
     """
     from cw_snapshot.coordinator.admin.drill.progress_check import DrillReport
     from cw_snapshot.coordinator.admin.drill.run import drill, isolated_command
@@ -94,13 +100,16 @@ def drill_command(
             name = "all" if rank.rank is None else f"rank {rank.rank}"
             click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
         if replay := done.same_step:
-            click.echo(f"  after a death it skipped {replay['skipped_steps']} steps, and went on as before")
+            click.echo(
+                f"  after a simulated node death the job skipped {replay['skipped_steps']} steps, "
+                "and went on as before"
+            )
             if compared := replay["compared_tensors"]:
                 click.echo(f"  {compared} tensors equal those of an undisturbed copy")
             else:
-                click.echo("  it was not compared with an undisturbed copy")
+                click.echo("  the job was not compared with an undisturbed copy")
         for line in done.changed_files:
-            click.echo(f"  used as it is now: {line}")
+            click.echo(f"  file used with its present content, not as of the snapshot: {line}")
         for place in done.read_only:
             click.echo(f"  {place} was read-only")
 

@@ -25,7 +25,9 @@ EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 @click.option(
     "--example",
     type=click.Choice(EXAMPLE_NAMES),
-    help="Use built-in inputs (fleet). The others reproduce published comparisons.",
+    help=(
+        "Use this built-in set of inputs (fleet). The sets other than fleet reproduce published comparisons."
+    ),
 )
 @click.option("--print-inputs", is_flag=True, help="Only print the inputs, as a file to edit.")
 @click.argument("file", type=GivenPath(), required=False)
@@ -80,9 +82,12 @@ def _notes(inputs: GoodputInputs) -> list[str]:
     if (fleet := inputs.fleet()).snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
         notes.append("same-step needs data-parallel replicas; without them, set same_step_rollbacks: 100%")
     if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
-        notes.append(f"fitted to the published results, so agreement is no proof: {', '.join(fitted)}")
+        notes.append(
+            "these inputs were fitted to the published results, so agreement is no proof: "
+            f"{', '.join(fitted)}"
+        )
     if plain := inputs.without_unit():
-        notes.append(f"without a unit, read as seconds: {', '.join(plain)}")
+        notes.append(f"these inputs have no unit, and were read as seconds: {', '.join(plain)}")
     if any(given.origin == "assumption" for given in inputs.values.values()):
         notes.append("the result rests on assumptions: --print-inputs prints a file for your own numbers")
     return notes

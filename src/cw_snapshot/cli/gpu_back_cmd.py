@@ -29,13 +29,13 @@ from cw_snapshot.snapshot.take import gpu_rescue
     },
 )
 @settings_options()
-@click.option("--pid", type=click.IntRange(min=1), help="Act on the tree below this process.")
+@click.option("--pid", type=click.IntRange(min=1), help="Act on this process and its descendants.")
 @click.argument("job", required=False)
 def gpu_back_command(context: CommandContext, pid: int | None, job: str | None) -> None:
     """Resume JOB with its GPU memory after a take left it stopped or waiting for its GPUs.
 
-    You need this only if both the take and its helper `cw-gpu` were killed; otherwise the helper does it. For
-    a multi-node job, run it on each node with --pid.
+    You need this only if both the take and its helper `cw-gpu` were killed; otherwise the helper resumes the
+    job. For a multi-node job, run this command on each node with --pid.
 
     \b
     cw-snapshot gpu-back llama
@@ -48,5 +48,9 @@ def gpu_back_command(context: CommandContext, pid: int | None, job: str | None) 
     with trail, job_lock(store.lock_path(job), job) if job else nullcontext():
         recover_dead_operations()
         pids = gpu_rescue.restore_gpu_state(tree.find(root))
-    text = f"with their GPU memory: pid {', '.join(map(str, pids))}" if pids else "no process of it uses CUDA"
+    text = (
+        f"running with their GPU memory: pid {', '.join(map(str, pids))}"
+        if pids
+        else "no process of the job uses CUDA"
+    )
     context.emit("gpu-back", {"pids": pids}, lambda: click.echo(text))

@@ -17,8 +17,8 @@ from cw_snapshot.errors import ExitCode, UsageError
 
 ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
 _MEANINGS = {
-    ExitCode.OK: "all chosen steps were made, and have passed",
-    ExitCode.REFUSED: "there is no nvidia-smi, or the page exists",
+    ExitCode.OK: "all chosen steps ran and passed",
+    ExitCode.REFUSED: "there is no nvidia-smi, or the file of --output exists",
     ExitCode.ABORTED: "interrupted; the archive has the steps so far",
     ExitCode.WARNINGS: "no step has failed, but some were skipped",
     ExitCode.FAILURES: "a step has failed",
@@ -47,12 +47,16 @@ def _existing(option: str, path: Path | None) -> Path | None:
 )
 @click.option("--nccl", type=GivenPath(), help="libnccl.so.2 (that Python's, or the system's).")
 @click.option(
-    "--libcuda", type=GivenPath(), help="The folder with an image's libcuda (/usr/local/cuda/compat)."
+    "--libcuda",
+    type=GivenPath(),
+    help="The folder with a container image's libcuda (/usr/local/cuda/compat).",
 )
-@click.option("--nodes", type=NodeNames(), help="Also check these nodes. Needs a --work that they share.")
+@click.option(
+    "--nodes", type=NodeNames(), help="Also check these nodes. Needs a --work folder that the nodes share."
+)
 @click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (/var/tmp).")
 @click.option(
-    "--limit", type=parse_seconds, metavar="DURATION", default="3m", help="The most time for a step (3m)."
+    "--limit", type=parse_seconds, metavar="DURATION", default="3m", help="The time limit for each step (3m)."
 )
 @click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
 @click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
@@ -73,7 +77,7 @@ def gpu_check_command(
     """Find out which GPU jobs can be taken and restored on this machine, and how fast.
 
     It takes, kills and restores jobs of its own, prints a verdict, and writes an archive with the logs. It
-    needs idle GPUs and no network. Drain the node first: a driver that fails may hang it.
+    needs idle GPUs and no network. Drain the node first: a driver that fails may hang the node.
 
     \b
     cw-snapshot gpu-check --python /opt/env/bin/python --output verdict.html
@@ -114,10 +118,13 @@ def gpu_check_command(
     if not context.json:  # first, so that a page that can't be written does not cost the verdict
         print_parts(report.findings, PARTS)
         click.echo(f"{verdict_text(findings)}: {subject(report)}")
-    note(f"verdicts and logs are in {options.archive}; please send it to us, whatever it says")
+    note(
+        f"verdicts and logs are in {options.archive}; please send that archive to cw-snapshot's "
+        "maintainers, whatever the verdict"
+    )
     if page:
         write_private(render(report), page, force=force)
-        note(f"the page is {page}, for root alone")
+        note(f"the page is {page}; only root can read it")
     files = {"archive": str(options.archive), "page": page and str(page)}
     context.emit("gpu-check", report.to_json() | files | {"exit_code": int(code)}, lambda: None)
     return int(code)

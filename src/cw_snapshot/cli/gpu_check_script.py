@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.errors import CwError
 
-_DESCRIPTION = """Find out what works of GPU snapshots on this machine, and how fast. Needs root and idle
+_DESCRIPTION = """Find out which GPU snapshots work on this machine, and how fast. Needs root and idle
 GPUs, but no network. Writes one archive with verdicts and logs (docs/guides/gpu-check.md)."""
 
 
@@ -40,7 +40,7 @@ def parse() -> GpuCheckOptions:
         dest="copy",
         type=Path,
         metavar="FILE",
-        help="also write the verdicts and measurements there",
+        help="also write the verdicts and measurements to this file",
     )
     add(
         "--only",
@@ -55,11 +55,27 @@ def parse() -> GpuCheckOptions:
         help="a Python from 3.9 on, whose torch and NCCL are used if it has any",
     )
     add("--nccl", type=existing, metavar="FILE", help="libnccl.so.2; default: that Python's, or the system's")
-    add("--libcuda", type=existing, metavar="DIR", help="an image's libcuda; default: /usr/local/cuda/compat")
+    add(
+        "--libcuda",
+        type=existing,
+        metavar="DIR",
+        help="the folder with a container image's libcuda; default: /usr/local/cuda/compat",
+    )
     add("--work", type=existing, metavar="DIR", help="where temporary snapshots go; default: /var/tmp")
     add("--nodes", type=node_lists.parse, default=[], metavar="A,B", help="also check these nodes")
-    add("--cluster", type=existing, metavar="FILE", help="their cluster file; default: CW_SNAPSHOT_CLUSTER")
-    add("--limit", type=int, default=180, metavar="SECONDS", help="of each step; default: 180")
+    add(
+        "--cluster",
+        type=existing,
+        metavar="FILE",
+        help="the cluster file of --nodes; default: CW_SNAPSHOT_CLUSTER",
+    )
+    add(
+        "--limit",
+        type=int,
+        default=180,
+        metavar="SECONDS",
+        help="the time limit of each step, in seconds; default: 180",
+    )
     options = parser.parse_args()
     if known := os.environ.get("CW_SNAPSHOT_CLUSTER"):
         options.cluster = options.cluster or Path(known).absolute()
@@ -81,7 +97,10 @@ def main() -> int | str:
         for s in report.steps
     ]
     print_table(("STEP", "VERDICT", "SECONDS", "NOTE"), rows)
-    print(f"\nVerdicts and logs are in {options.archive}. Please send it to us, whatever it says.")
+    print(
+        f"\nVerdicts and logs are in {options.archive}. Please send that archive to cw-snapshot's "
+        "maintainers, whatever the verdict."
+    )
     return 0 if report.complete and all(step.verdict in ("ok", "skipped") for step in report.steps) else 1
 
 

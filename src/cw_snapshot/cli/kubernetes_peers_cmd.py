@@ -34,17 +34,18 @@ _NAMESPACE = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
     metavar="DIR",
     help="With --join: the folder with the CA's tls.crt and tls.key.",
 )
-@click.option(
-    "--store-namespace", "store", metavar="NAME", help="Keep the cluster's store in this namespace."
-)
+@click.option("--store-namespace", "store", metavar="NAME", help="Keep the cluster store in this namespace.")
 @click.argument("folder", type=GivenPath())
 def kubernetes_peers_command(
     service: str, join: str | None, authority: Path | None, store: str | None, folder: Path
 ) -> None:
     """Keep FOLDER/cluster.json in step with the agents' pods, until SIGTERM.
 
-    The DaemonSet in deploy/kubernetes runs it before and beside each agent. The log goes to stderr; --json
-    has no effect.
+    The DaemonSet in deploy/kubernetes runs this command before and beside each agent. The log goes to stderr;
+    --json has no effect.
+
+    \b
+    cw-snapshot kubernetes-peers --service cw-snapshot/agents /run/peers
     """
     from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
     from cw_snapshot.coordinator.schedulers.kubernetes.certificates import issue

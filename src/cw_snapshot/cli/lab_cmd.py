@@ -38,7 +38,7 @@ _lab_option = click.option(
 
 @click.group("lab", cls=CommandGroup)
 def lab_command() -> None:
-    """A virtual cluster on this machine: namespaces as nodes, with links that can be cut.
+    """Run a virtual cluster on this machine: namespaces as nodes, with links that can be cut.
 
     \b
     cw-snapshot lab up --node-count 4 --nic-count 2
@@ -66,13 +66,17 @@ def lab_command() -> None:
     default=2,
     help="NICs of each node: eth0, eth1, … (2; 1 with --leaves).",
 )
-@click.option("--leaves", default=0, help="Join the nodes by so many leaf routers: leaf1, leaf2, …")
-@click.option("--spines", default=0, help="Join the leaves by so many spines, with ECMP: spine1, spine2, …")
+@click.option("--leaves", default=0, help="Join the nodes by this many leaf routers: leaf1, leaf2, …")
+@click.option("--spines", default=0, help="Join the leaves by this many spines, with ECMP: spine1, spine2, …")
 @click.option("--etcd", is_flag=True, help="Keep the cluster's state in a real etcd: etcd1, etcd2, etcd3.")
 def up_command(
     context: CommandContext, name: str, nodes: int, nics: int, leaves: int, spines: int, etcd: bool
 ) -> None:
-    """Create a lab. Does nothing if it is already up with the same shape."""
+    """Create a lab. Does nothing if it is already up with the same shape.
+
+    \b
+    cw-snapshot lab up --node-count 4 --nic-count 2
+    """
     require_root()
     if leaves and click.get_current_context().get_parameter_source("nics") is ParameterSource.DEFAULT:
         nics = 1
@@ -91,7 +95,11 @@ def up_command(
 @settings_options()
 @click.option("--lab", "name", help="Only this lab.")
 def status_command(context: CommandContext, name: str | None) -> None:
-    """Show the labs, their nodes and the state of their links."""
+    """Show the labs, their nodes and the state of their links.
+
+    \b
+    cw-snapshot lab status
+    """
     require_root()
     found = [labs.find(name)] if name is not None else labs.list_labs()
     documents = [document for lab in found if (document := _describe_if_there(lab)) is not None]
@@ -102,7 +110,11 @@ def status_command(context: CommandContext, name: str | None) -> None:
 @settings_options()
 @_lab_option
 def down_command(context: CommandContext, name: str) -> None:
-    """Kill everything that runs in a lab, and remove it."""
+    """Kill everything that runs in a lab, and remove it.
+
+    \b
+    cw-snapshot lab down
+    """
     require_root()
     labs.down(name)
     context.emit("lab-down", {"lab": name}, lambda: click.echo(f"lab {name} is down"))
@@ -113,7 +125,11 @@ def down_command(context: CommandContext, name: str) -> None:
 @click.argument("node")
 @click.argument("words", metavar="CMD...", nargs=-1, required=True, type=click.UNPROCESSED)
 def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
-    """Run a command on a node and exit with its status."""
+    """Run a command on a node and exit with its status.
+
+    \b
+    cw-snapshot lab exec n1 -- ping -c 1 n2
+    """
     require_root()
     lab = labs.find(name)
     lab.require_power(node)
@@ -134,7 +150,10 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
 def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic: str) -> None:
     """Cut the link of one NIC, as if its cable were pulled.
 
-    NODE and NIC may also be a leaf and a spine. Their link then leaves the routes, unless it is cut silently.
+    NODE and NIC may also be a leaf and a spine. Their link's routes are then withdrawn, except with --silent.
+
+    \b
+    cw-snapshot lab cut n1 eth0
     """
     require_root()
     lab = labs.find(name)
@@ -159,6 +178,9 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
     """Reconnect a NIC whose link was cut.
 
     NODE and NIC may also be the two ends of a link that was cut or degraded, such as spine2 and leaf1.
+
+    \b
+    cw-snapshot lab reconnect n1 eth0
     """
     require_root()
     lab = labs.find(name)
@@ -188,14 +210,14 @@ def _parse_percent(text: str) -> float:
     "--queue",
     type=parse_seconds,
     metavar="DURATION",
-    help="Add bursts of traffic that queue so long, such as 1ms.",
+    help="Add bursts of traffic that delay packets by up to this time, such as 1ms.",
 )
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
 def degrade_command(
     context: CommandContext, name: str, loss: float | None, queue: float | None, source: str, target: str
 ) -> None:
-    """Spoil one direction of one link of a leaf-spine lab, in place of its earlier faults.
+    """Add loss or delay to one direction of one link of a leaf-spine lab, in place of its earlier faults.
 
     FROM and TO are a leaf and a spine, or a leaf and one of its nodes (n1, or n1:eth1). A link with a queue
     carries 50 Mbit/s. `lab reconnect FROM TO` repairs it.
@@ -238,12 +260,20 @@ def _fault_text(fault: dict[str, Any]) -> str:
 @command("kill", ExitCode.NOT_FOUND)
 @settings_options()
 @_lab_option
-@click.option("--unconfirmed", is_flag=True, help="The scheduler does not learn that the node is off.")
+@click.option(
+    "--unconfirmed",
+    is_flag=True,
+    help="Don't mark the node as off, so that a recovery gets no proof of death from the scheduler.",
+)
 @click.argument("node")
 def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: str) -> None:
     """Simulate a power loss: cut a node's links, kill its processes, and erase its cache.
 
-    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. Its data stays.
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. The member's data
+    stays.
+
+    \b
+    cw-snapshot lab kill n2
     """
     _change(
         context,
@@ -262,6 +292,9 @@ def revive_command(context: CommandContext, name: str, node: str) -> None:
     """Put a killed, isolated or drained node back into service.
 
     NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three.
+
+    \b
+    cw-snapshot lab revive n2
     """
     _change(context, name, node, lambda lab: lab.revive(node), lambda lab, members: lab.revive_etcd(*members))
 
@@ -269,10 +302,16 @@ def revive_command(context: CommandContext, name: str, node: str) -> None:
 @command("drain", ExitCode.NOT_FOUND)
 @settings_options()
 @_lab_option
-@click.option("--reason", default="drained by hand", help="Shown in logs and refusals.")
+@click.option(
+    "--reason", default="drained by hand", help="The reason for the drain, shown in logs and refusals."
+)
 @click.argument("node")
 def drain_command(context: CommandContext, name: str, reason: str, node: str) -> None:
-    """Ask jobs to leave a node, as a scheduler does."""
+    """Ask jobs to leave a node, as a scheduler does.
+
+    \b
+    cw-snapshot lab drain n2
+    """
     _change(context, name, node, lambda lab: lab.drain(node, reason))
 
 
@@ -283,8 +322,11 @@ def drain_command(context: CommandContext, name: str, reason: str, node: str) ->
 def isolate_command(context: CommandContext, name: str, node: str) -> None:
     """Silence all links of a node, its agent's too. Its processes keep running.
 
-    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. It is silenced with
-    SIGSTOP.
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. The member is silenced
+    with SIGSTOP.
+
+    \b
+    cw-snapshot lab isolate n2
     """
     _change(context, name, node, lambda lab: lab.isolate(node), lambda lab, members: lab.etcd.pause(*members))
 
@@ -294,7 +336,11 @@ def isolate_command(context: CommandContext, name: str, node: str) -> None:
 @_lab_option
 @click.argument("node")
 def rejoin_command(context: CommandContext, name: str, node: str) -> None:
-    """Reconnect an isolated node, or member of the lab's etcd."""
+    """Reconnect an isolated node, or member of the lab's etcd.
+
+    \b
+    cw-snapshot lab rejoin n2
+    """
 
     def rejoin_members(lab: Lab, members: list[str]) -> None:
         for member in members:

@@ -75,11 +75,14 @@ def links_command(
     job: str | None,
     **test_options: Any,
 ) -> int:
-    """Show the network links of JOB, and the rank, node or link that it waits for.
+    """Show the network links of JOB, and the rank, node or link that slows the job down.
 
     JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/fabric.md).
     `network test` tests links without a job. After `network probe --always`, the output ends with the
-    network's faulty link, or says that it is clear.
+    network's faulty link, or says that the network is clear.
+
+    \b
+    cw-snapshot links llama --watch
     """
     if not (plugin or profiler or test or job is not None):
         raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")

@@ -24,13 +24,13 @@ _POLL = timedelta(milliseconds=200)
     ExitCode.NOT_FOUND,
     ExitCode.ABORTED,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.ABORTED: "interrupted, the job runs on; or a node does not answer"},
+    meanings={ExitCode.ABORTED: "interrupted (the job keeps running), or a node does not answer"},
 )
 @settings_options("cluster")
 @click.option("--follow", "-f", "following", is_flag=True, help="Follow the output until the job ends.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Begin with the last N lines.")
 @click.option(
-    "--node", "nodes", multiple=True, metavar="NODE", help="Only what ran on this node; may be repeated."
+    "--node", "nodes", multiple=True, metavar="NODE", help="Only the output from this node; may be repeated."
 )
 @click.argument("job")
 def logs_command(
@@ -40,6 +40,9 @@ def logs_command(
 
     For a job on several nodes, each line starts with its node's name. With -f, lines appear as they arrive;
     otherwise node by node.
+
+    \b
+    cw-snapshot logs llama --tail 20 -f
     """
     if following and context.json:
         raise UsageError(what="--json is one document, and --follow has no end; give one of them")

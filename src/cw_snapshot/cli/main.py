@@ -18,7 +18,7 @@ from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 SECTIONS = {
     "Jobs": {
         "run": "start a job so that it can be snapshotted",
-        "resume-or-run": "resume a job where it was, or start it",
+        "resume-or-run": "resume a job from its snapshot, or else start it",
         "ps": "list jobs",
         "logs": "show a job's output",
         "wait": "wait for a job, take or restore to end",
@@ -33,7 +33,7 @@ SECTIONS = {
         "verify": "check that a snapshot can be read back",
         "drill": "test that a snapshot restores its job",
         "pin": "protect snapshots from deletion",
-        "unpin": "let rules and `rm` delete snapshots again",
+        "unpin": "let retention rules and `rm` delete snapshots again",
         "rm": "delete snapshots",
     },
     "Cluster": {
@@ -148,7 +148,11 @@ def run(receive: Callable[[object], None] | None = None) -> int:
         return status
     if status == ExitCode.OK and not output.reports:
         return report_error(OutputLostError(why=loss.strerror), as_json=False)
-    lost = "the work is done; only its output was lost" if status == ExitCode.OK else "the output was lost"
+    lost = (
+        "the command has done its work; only its output was lost"
+        if status == ExitCode.OK
+        else "the output was lost"
+    )
     note(f"cw-snapshot: {lost}: {loss.strerror}")
     return status
 

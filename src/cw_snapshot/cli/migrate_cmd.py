@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     type=NodeNames(),
     multiple=True,
     metavar="C,D",
-    help="One node for each of --from. Default: spares, as for `recover`.",
+    help="The destinations: one node for each node of --from. Default: spares, as for `recover`.",
 )
 @click.option("--if-idle", is_flag=True, help="Refuse a node of --to that runs another job.")
 @click.option(
@@ -49,7 +49,9 @@ if TYPE_CHECKING:
     "interfaces",
     multiple=True,
     metavar="NAME",
-    help="A network interface that sends the memory; repeatable. Default: all that both nodes have.",
+    help=(
+        "A network interface that sends the memory; repeatable. Default: all interfaces that both nodes have."
+    ),
 )
 @plan_option("Only check the nodes and predict the pause.")
 @click.option("--force", is_flag=True, help="Try despite findings about the job, or a long predicted pause.")
@@ -57,11 +59,16 @@ if TYPE_CHECKING:
     "--or-restart", is_flag=True, help="If the migration is refused, stop the job with a take and restore it."
 )
 @click.option(
-    "--gpu", is_flag=True, help="The job may use GPUs and NCCL. With --or-restart, such a job is restarted."
+    "--gpu",
+    is_flag=True,
+    help=(
+        "The job may use GPUs and NCCL. With --or-restart, such a job is taken and restored instead of "
+        "migrated live."
+    ),
 )
 @click.option("--live-gpu", is_flag=True, help="With --or-restart and --gpu: try a live migration first.")
 @click.option(
-    "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were left."
+    "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that the job has left."
 )
 @click.option("--settle", is_flag=True, hidden=True)  # the former spelling of `settle`, with its option
 @click.option("--assume-dead", multiple=True, callback=all_nodes, hidden=True)
@@ -88,7 +95,11 @@ def migrate_command(
     ranks keep their processes and connections. No repository is needed.
 
     Without --to, or with --or-restart or --drain, the job's scheduler is asked for the new nodes and told
-    about the old ones.
+    about the old nodes.
+
+    \b
+    cw-snapshot migrate llama --from n2 --to n5 --plan
+    cw-snapshot migrate llama --from n2
     """
     if or_restart or drain:
         _refuse_with_restart(settle=settle, plan=plan)
@@ -128,7 +139,10 @@ def migrate_command(
 
 def _print_plan(report: MigrationReport) -> None:
     if not report.trees:
-        click.echo(f"the pods of job {report.job} can be replaced; its pause is not known without them")
+        click.echo(
+            f"the pods of job {report.job} can be replaced; the pause can't be predicted until the "
+            "new pods exist"
+        )
         return
     click.echo(f"job {report.job} can migrate with a pause of about {report.predicted_pause_seconds:.1f} s")
     for t in report.trees:

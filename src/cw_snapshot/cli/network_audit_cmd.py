@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 _MEANINGS = {
     ExitCode.OK: "everything was checked, and is fine",
-    ExitCode.REFUSED: "it does not fit into --within, no chosen NICs are connected, or the page exists",
+    ExitCode.REFUSED: (
+        "the audit does not fit into --within, no chosen NICs are connected, or the file of --output exists"
+    ),
     ExitCode.NOT_FOUND: "no such node",
     ExitCode.WARNINGS: "there are warnings, or something could not be checked",
     ExitCode.FAILURES: "a check has failed, such as for a faulty link or a silent agent",
@@ -67,7 +69,7 @@ def audit_command(
 
     everybody = list(context.cluster().nodes)
     if len(chosen := nodes or everybody) < 2:
-        raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks one")
+        raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks a single node")
     page = page_file(output, "cw-snapshot-audit.html", force=force)
     with interruptible():
         found = NetworkAuditor(context.settings, chosen, nics, choose_dscp(dscp), began, within, note).run()
@@ -76,7 +78,7 @@ def audit_command(
         _print(found)
     if page:
         write_private(render(found), page, force=force)
-        note(f"the page is {page}, for root alone")
+        note(f"the page is {page}; only root can read it")
     document = found.to_json() | {"page": page and str(page), "exit_code": int(code)}
     context.emit("network-audit", document, lambda: None)
     return int(code)

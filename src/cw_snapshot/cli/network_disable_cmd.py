@@ -27,10 +27,16 @@ _MEANINGS = {
 }
 _CAUSES = {
     "no-other-path": "has {connections} that found no other working NIC; repair or enable one",
-    "silent": "does not answer, and may use it; it leaves when it runs again",
-    "unaware": "has a plugin that ignores the mark, probably of an older release; restart or migrate the job",
+    "silent": "does not answer, and may still use the NIC; the process leaves the NIC when it runs again",
+    "unaware": (
+        "has a plugin that ignores `network disable`, probably of an older release; "
+        "restart or migrate the job"
+    ),
     "other-rdma": "has the device open without our plugin's RDMA transport; migrate or stop the job",
-    "other-tcp": "has {connections} over TCP there, outside our plugin; they stall while the link is down",
+    "other-tcp": (
+        "has {connections} over TCP on this NIC, outside our plugin; these connections "
+        "stall while the link is down"
+    ),
 }
 _node_option = click.option("--node", metavar="NAME", help="The NIC's node in the cluster (this machine).")
 
@@ -52,15 +58,15 @@ _node_option = click.option("--node", metavar="NAME", help="The NIC's node in th
     type=parse_seconds,
     metavar="DURATION",
     default="10s",
-    help="How long to wait for connections to leave (10s).",
+    help="How long to wait for connections to leave the NIC (10s).",
 )
 @click.argument("nic")
 def disable_command(context: CommandContext, node: str | None, within: float, nic: str) -> int:
-    """Move the net plugin's traffic off NIC, for all jobs of a node, and wait until it has left.
+    """Move the net plugin's traffic off NIC, for all jobs of a node, and wait until the NIC is unused.
 
     NIC is an RDMA port (mlx5_0, mlx5_0:2) or a network interface (eth1). Nothing is lost: a connection
-    without another working NIC stays, and is named. The NIC is out of use, also for jobs that start later,
-    until `network enable` or a reboot.
+    without another working NIC stays on NIC, and the output names its process. The NIC is out of use, also
+    for jobs that start later, until `network enable` or a reboot.
 
     \b
     cw-snapshot network disable mlx5_0 --node n1
@@ -77,7 +83,10 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
     state = "disabled, but STILL IN USE:" if users else "disabled, and no job uses it"
     _emit(context, "network-disable", node, found, [state, *map(_user_line, users)])
     if users:
-        note(f"it stays disabled until `cw-snapshot network enable {nic}{f' --node {node}' if node else ''}`")
+        note(
+            "the NIC stays disabled until `cw-snapshot network enable "
+            f"{nic}{f' --node {node}' if node else ''}`"
+        )
     return int(ExitCode.WARNINGS if users else ExitCode.OK)
 
 
@@ -86,7 +95,7 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
 @_node_option
 @click.argument("nic")
 def enable_command(context: CommandContext, node: str | None, nic: str) -> None:
-    """Give NIC back after `network disable`. Connections return to it once it works.
+    """Put NIC back in use after `network disable`. Connections return to the NIC once it works.
 
     \b
     cw-snapshot network enable mlx5_0 --node n1
@@ -131,5 +140,5 @@ def _emit(
     nic = first + (f" ({', '.join(more)})" if more else "") + (f" of {node}" if node else "")
     lines[0] = f"{nic} is {lines[0]}"
     if others := [name for name in found["disabled"] if name not in found["names"]]:
-        lines.append(f"other disabled NICs there: {', '.join(others)}")
+        lines.append(f"other disabled NICs on that node: {', '.join(others)}")
     context.emit(schema, {"node": node, **found}, lambda: click.echo("\n".join(map(printable, lines))))

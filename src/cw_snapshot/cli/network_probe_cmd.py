@@ -26,9 +26,11 @@ _SHORTEST, _LONGEST, _SHOWN = 3, 3600, 5
 _MEANINGS = {
     ExitCode.OK: "the network is clear",
     ExitCode.REFUSED: "the nodes have no NICs that could probe each other",
-    ExitCode.ABORTED: "interrupted, or fewer than two agents answer; with --off, one could not be told",
+    ExitCode.ABORTED: (
+        "interrupted, or fewer than two agents answer; with --off, an agent could not be told to stop"
+    ),
     ExitCode.NOT_FOUND: "no such node",
-    ExitCode.WARNINGS: "unsure; with --always, a node or NIC is left out",
+    ExitCode.WARNINGS: "the verdict is unsure; with --always, a node or NIC is left out",
     ExitCode.FAILURES: "a link is faulty",
 }
 
@@ -36,7 +38,7 @@ dscp_option = click.option(
     "--dscp",
     type=click.IntRange(0, 63),
     metavar="N",
-    help="The job's DSCP, so that probes share its queues (a quarter of NCCL_IB_TC, or 0).",
+    help="The job's DSCP, so that probes share the job's switch queues (a quarter of NCCL_IB_TC, or 0).",
 )
 
 
@@ -47,7 +49,7 @@ def choose_dscp(given: int | None) -> int:
     try:
         return max(int(text, 0), 0) >> 2 & 63
     except ValueError:
-        raise UsageError(what=f"NCCL_IB_TC is {text!r}, which is no number: give --dscp") from None
+        raise UsageError(what=f"NCCL_IB_TC is {text!r}, which is not a number: give --dscp") from None
 
 
 @command("probe", *list(_MEANINGS)[1:], meanings=_MEANINGS)
@@ -65,8 +67,8 @@ def choose_dscp(given: int | None) -> int:
     help="How long to probe, 3s to 1h (30s).",
 )
 @dscp_option
-@click.option("--always", is_flag=True, help="Tell the agents to probe from now on, and end.")
-@click.option("--off", is_flag=True, help="Tell all agents to stop that.")
+@click.option("--always", is_flag=True, help="Tell the agents to probe continuously, and return at once.")
+@click.option("--off", is_flag=True, help="Tell all agents to stop the probing that --always began.")
 def probe_command(
     context: CommandContext,
     nodes: list[str] | None,
@@ -105,7 +107,7 @@ def probe_command(
     if off:
         errors = run.turn_off(context.settings, everybody)
         for error in errors.values():
-            note(f"warning: it may still probe. {error.message}")
+            note(f"warning: a node may still be probing. {error.message}")
         document = {"always": False, "left_out": {node: error.message for node, error in errors.items()}}
         context.emit(
             "network-probe-always",
@@ -154,7 +156,7 @@ def delay_lines(verdict: NetworkVerdict) -> Iterator[str]:
 def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     """Return what was not seen, and last the verdict."""
     lines = [
-        f"no routes in {network}, so only its NICs can be named: {why}"
+        f"routes in {network} could not be traced, so a fault there can be narrowed down only to a NIC: {why}"
         for network, why in verdict.untraced.items()
     ]
     lines += [
@@ -166,7 +168,7 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
         lines.append(verdict.not_probed)
     if verdict.unknown:
         lines.append(
-            f"unknown, since few flows or none cross them (are they up, and in the routes?): "
+            f"links not judged, because too few probes cross them (are these links up, and in the routes?): "
             f"{_listed(verdict.unknown)}"
         )
     for doubt in verdict.doubts:

@@ -14,7 +14,11 @@ from cw_snapshot.cli.base.path_option import GivenPath
 @settings_options()
 @click.argument("file", type=GivenPath())
 def check_command(context: CommandContext, file: Path) -> None:
-    """Check the policy FILE and report every error with its line and field."""
+    """Check the policy FILE and report every error with its line and field.
+
+    \b
+    cw-snapshot policy check /etc/cw-snapshot/policy.yaml
+    """
     from cw_snapshot.coordinator.policy.config.parser import read_policy
 
     document = read_policy(file)

@@ -61,6 +61,9 @@ def explain_command(
     With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
 
     Changes nothing and needs no runner.
+
+    \b
+    cw-snapshot policy explain /etc/cw-snapshot/policy.yaml --job llama
     """
     if goodput:
         if only is not None or picture is not None:
@@ -150,7 +153,7 @@ def _print_outages(down: list[OutageReport]) -> None:
         )
         lines = [
             f"{outage.job} is DOWN{since}: {outage.cause}",
-            f"  {'the policy' if outage.by_policy else 'it'} waits for {outage.waits_for}",
+            f"  {'the policy' if outage.by_policy else 'the job'} waits for {outage.waits_for}",
             *(f"  {line}" for line in outage.why.splitlines()),
             outage.command and f"  {outage.condition or 'Type'}:",
             outage.command and f"    {outage.command}",
@@ -201,11 +204,12 @@ def _print_comparison(c: CheckpointComparison) -> None:
         f"  cost = {FORMULA}\n"
         f"       = {c.pause_seconds:.2f} s / {every} + ({every} / 2 + {c.durable_seconds:.0f} s) / "
         f"{c.mtbf_seconds:.0f} s = {c.cost:.3%} of the job's time\n"
-        f"  its own checkpoints cost less if writing one stops it for less than {c.break_even_seconds:.2f} s"
+        "  the job's own checkpoints cost less if each stops the job for less than "
+        f"{c.break_even_seconds:.2f} s"
     )
     if c.break_even_bytes is not None:
         click.echo(
-            f"  that is {size_text(c.break_even_bytes)} at the rate at which its snapshots of "
+            f"  that is {size_text(c.break_even_bytes)} at the rate at which the job's snapshots of "
             f"{size_text(c.seen_bytes)} are stored"
         )
 

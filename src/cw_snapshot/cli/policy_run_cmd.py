@@ -46,8 +46,8 @@ def run_command(
 
     Where FILE says so, also recover jobs that lose a node, and migrate jobs off sick nodes.
 
-    If the cluster file has a store, start a runner on several machines. Each serves the jobs of its own
-    machine. They elect one leader, which serves the jobs on several nodes and prunes.
+    If the cluster has a cluster store, start a runner on several machines. Each runner serves the jobs of its
+    own machine. The runners elect one leader, which serves the jobs on several nodes and prunes.
 
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
     and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an

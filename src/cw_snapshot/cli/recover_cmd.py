@@ -24,10 +24,12 @@ if TYPE_CHECKING:
 
 _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "command": "this command began"}
 _STATES = {
-    "running": "it runs, and has lost no node",
-    "stopped": "it was stopped; `cw-snapshot restore latest:{job} --nodes …` resumes it",
-    "finished": "it has finished with exit status 0",
-    "failed": "it has lost no node, but has failed with exit status {failed}; see `cw-snapshot logs {job}`",
+    "running": "the job runs, and has lost no node",
+    "stopped": "the job was stopped; `cw-snapshot restore latest:{job} --nodes …` resumes it",
+    "finished": "the job has finished with exit status 0",
+    "failed": (
+        "the job has lost no node, but has failed with exit status {failed}; see `cw-snapshot logs {job}`"
+    ),
 }
 
 
@@ -54,7 +56,7 @@ _STATES = {
     metavar="A,B",
     help="Spares to choose from. Default: ask the scheduler.",
 )
-@click.option("--if-idle", is_flag=True, help="Pass over those of --spares that run another job.")
+@click.option("--if-idle", is_flag=True, help="Skip the nodes of --spares that run another job.")
 @click.option(
     "--assume-dead",
     multiple=True,
@@ -86,12 +88,14 @@ _STATES = {
     type=click.Choice(["rewind", "keep", "refuse"]),
     default="rewind",
     show_default=True,
-    help="For files that the job wrote to after the snapshot, as in `restore`.",
+    help="What to do with files that the job wrote to after the snapshot, as in `restore`.",
 )
 @click.option(
-    "--step-pattern", metavar="REGEX", help="Finds the step number in the job's output, as in 'batch (\\d+)'."
+    "--step-pattern",
+    metavar="REGEX",
+    help="A regular expression that finds the step number in the job's output, as in 'batch (\\d+)'.",
 )
-@plan_option("Only show what is lost, and what would replace it.")
+@plan_option("Only show which nodes are lost, and which spares would replace them.")
 @click.argument("job")
 def recover_command(
     context: CommandContext,
@@ -109,8 +113,12 @@ def recover_command(
     """Roll JOB back to its newest snapshot, with spares in place of its dead nodes.
 
     A silent node counts as dead when the scheduler says that it is off, or when the job's lease has run out.
-    Until then nothing is changed. A job that was run with --same-step then skips to the step of the death.
-    Any machine with the cluster file and the repository can run this.
+    Until then nothing is changed. A job that was run with --same-step then skips ahead to the step at which
+    the node died. Any machine with the cluster file and the repository can run this.
+
+    \b
+    cw-snapshot recover llama --plan
+    cw-snapshot recover llama --spares n5
     """
     with heavy_imports():
         from cw_snapshot.coordinator.policy.jobs.documents import noted_outage
@@ -164,7 +172,9 @@ def _print_lost_work(report: RecoverReport) -> None:
         click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
     elif replay:
         skipped = f"{replay.skipped_steps} steps were skipped"
-        click.echo(f"  {replay.steps_lost} steps lost: it goes on after step {replay.step}, and {skipped}")
+        click.echo(
+            f"  {replay.steps_lost} steps lost: the job goes on after step {replay.step}, and {skipped}"
+        )
         if replay.reason:
             click.echo(printable(f"  {replay.reason}"))
     again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"

@@ -15,7 +15,7 @@ REPO_COMMANDS = {
     "copy": "copy snapshots into another repository",
     "diff": "show what changed between two snapshots",
     "export": "write a snapshot as plain criu images",
-    "repair-index": "rebuild the index from the packs",
+    "repair-index": "rebuild the repository's index of chunks",
 }
 
 

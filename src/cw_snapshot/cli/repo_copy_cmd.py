@@ -111,7 +111,7 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
     try:
         target.check_name_free(name)
     except CwError as error:
-        note(f"warning: {error.message}; restore these by their ids")
+        note(f"warning: {error.message}; restore these snapshots by their ids")
 
 
 @command("copy", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -159,7 +159,7 @@ def copy_command(
     if source.cipher.encrypts and not target.cipher.encrypts:
         note(
             "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
-            "`repo init --encrypt` creates an encrypted one"
+            "`repo init --encrypt` creates an encrypted repository"
         )
     refs = chosen(source, snapshots, job, every)
     outcomes: list[_CopyResult] = []

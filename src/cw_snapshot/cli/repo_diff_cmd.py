@@ -89,7 +89,7 @@ def _print(first: Commit, second: Commit, found: SnapshotDiff) -> None:
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "one of the two is a checkpoint or a version of weights"},
+    meanings={ExitCode.REFUSED: "one of the two entries is a checkpoint or a version of weights"},
 )
 @settings_options("repository", "threads")
 @click.option("--secrets", is_flag=True, help="Also show values that look secret.")
@@ -101,6 +101,9 @@ def diff_command(context: CommandContext, secrets: bool, first: str, second: str
     Reads no memory: it compares pages by their chunks, of about 128 KiB to 1 MiB. Pages reported as equal are
     equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
     of them. --json lists the added and removed mappings and variables.
+
+    \b
+    cw-snapshot repo diff before-upgrade latest:llama
     """
     from cw_snapshot.coordinator.admin.status.diff import compare_snapshots
     from cw_snapshot.coordinator.admin.status.view import load_views
@@ -118,4 +121,4 @@ def diff_command(context: CommandContext, secrets: bool, first: str, second: str
     }
     context.answer("repo-diff", names | found.to_json(), lambda: _print(commits[0], commits[1], found))
     if commits[0].ref == commits[1].ref:
-        note("note: both are the same snapshot")
+        note("note: both arguments name the same snapshot")

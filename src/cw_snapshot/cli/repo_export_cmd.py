@@ -37,7 +37,11 @@ def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: st
     """Write SNAP as plain criu images, which criu can restore by itself.
 
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
-    cw-snapshot, and a page RESTORE.md that says what must be there. All memory is in them, uncompressed.
+    cw-snapshot, and a page RESTORE.md that says what must be there. All the job's memory is in the images,
+    uncompressed.
+
+    \b
+    cw-snapshot repo export latest:llama /var/tmp/llama-images
     """
     from cw_snapshot.coordinator.admin.status.export import export_snapshot
 

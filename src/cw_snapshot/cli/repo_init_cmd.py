@@ -21,7 +21,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     "init",
     ExitCode.NOT_FOUND,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.NOT_FOUND: "no such bucket; this command never creates one"},
+    meanings={ExitCode.NOT_FOUND: "no such bucket; this command never creates a bucket"},
 )
 @settings_options("repository")
 @click.option("--encrypt", is_flag=True, help="Encrypt all stored data; needs a passphrase or a key file.")
@@ -37,8 +37,12 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
     the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
 
-    An ordinary user can create one with --repo, for checkpoints and weights, and use `list`, `show`,
+    An ordinary user can create a repository with --repo, for checkpoints and weights, and use `list`, `show`,
     `verify`, `rm`, `pin`, `unpin` and all `repo` commands on it.
+
+    \b
+    cw-snapshot repo init --repo /mnt/snapshots
+    cw-snapshot repo init --repo s3://bucket/snapshots --encrypt
     """
     from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_url
     from cw_snapshot.storage.backends.urls import open_backend
@@ -63,7 +67,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
     document = {"repository": url, "id": repository.config.repository_id, "encrypted": encrypt}
     context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
     if encrypt:
-        note("Back up its passphrase or key file: without a key, nothing in it can be read.")
+        note("Back up the passphrase or key file: without a key, nothing in the repository can be read.")
         for path in (context.settings.key_file, context.settings.passphrase_file):
             if path is not None and path.stat().st_mode & 0o077:
                 note(f"warning: others can read {path}; fix: chmod 600 {path}")

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 def key_command() -> None:
     """List, add and remove the keys of an encrypted repository.
 
-    Each key is a passphrase or a key file and opens the whole repository. To replace a key, add the new one,
-    then remove the old one. Stored data does not change.
+    Each key is a passphrase or a key file and opens the whole repository. To replace a key, add the new key,
+    then remove the old key. Stored data does not change.
     """
 
 
@@ -49,7 +49,11 @@ def _describe(key: StoredKey) -> dict[str, Any]:
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def list_command(context: CommandContext) -> int:
-    """List the keys, oldest first."""
+    """List the keys, oldest first.
+
+    \b
+    cw-snapshot repo key list
+    """
     repository = context.repository()
     keys, problems = _keyring(repository)[0].list()
 
@@ -68,13 +72,16 @@ def list_command(context: CommandContext) -> int:
 @settings_options("repository")
 @click.option("--new-passphrase-file", type=GivenPath(), help="File with the new key's passphrase.")
 @click.option("--new-key-file", type=GivenPath(), help="The new key file.")
-@click.option("--label", default="", help="Who or what it is for.")
+@click.option("--label", default="", help="A label that says who or what the key is for.")
 def add_command(
     context: CommandContext, new_passphrase_file: Path | None, new_key_file: Path | None, label: str
 ) -> None:
     """Add a key. Prompts for a passphrase unless you give a file.
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
+
+    \b
+    cw-snapshot repo key add --new-key-file new.key --label backup
     """
     from cw_snapshot.coordinator.config.open_repository import read_key_file, read_passphrase
     from cw_snapshot.storage.encryption.keys import MAX_LABEL_LENGTH
@@ -95,7 +102,7 @@ def add_command(
     known = keyring.find_key_id(secret)  # a duplicate would still work after one copy is removed
     with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as line:
         key_id = line["key"] = known or keyring.add(master, secret, label)
-    said = f"it is key {key_id} already" if known else f"added key {key_id}"
+    said = f"that passphrase or key file is already key {key_id}" if known else f"added key {key_id}"
     context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(said))
 
 
@@ -106,7 +113,7 @@ def add_command(
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.REFUSED: "it is the key that opened the repository",
+        ExitCode.REFUSED: "this command opened the repository with KEY, so KEY can't be removed",
         ExitCode.NOT_FOUND: "no such key or repository",
     },
 )
@@ -116,7 +123,10 @@ def remove_command(context: CommandContext, key: str) -> None:
     """Remove KEY, an id from `list`, so that its passphrase or file no longer opens the repository.
 
     You can't remove the key that this command uses, so a working key always remains. Anyone who held KEY may
-    have kept what it unlocks: see docs/guides/repositories.md.
+    have kept the master key, which never changes: see docs/guides/repositories.md.
+
+    \b
+    cw-snapshot repo key remove 1a2b3c4d5e6f7a8b --key-file new.key
     """
     repository = context.repository()
     with audit.on_repository(context.settings, "key-remove", repository, key=key):

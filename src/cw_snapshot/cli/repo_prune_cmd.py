@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _RULES = {
     "last": "the newest N snapshots",
-    "hourly": "the newest of each of the last N hours that have one",
+    "hourly": "the newest snapshot of each of the last N hours that have a snapshot",
     "daily": "the same for days",
     "weekly": "the same for weeks",
     "monthly": "the same for months",
@@ -86,16 +86,18 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
         click.echo(f"{size_text(result.marked_bytes)} {done}marked for deletion: {result.marked} packs")
     waiting = sum(pack.size for pack in result.plan.waiting)
     if waiting:
-        click.echo(f"{size_text(waiting)} marked for deletion earlier, and not due yet")
+        click.echo(
+            f"{size_text(waiting)} marked for deletion earlier, and still within the --free-after period"
+        )
     if result.plan.fresh_bytes:
         then = (
             "; --free-after 0 frees it now"
             if options.alone
-            else ", but a running take may; a later prune checks again"
+            else ", but a running take may need it; a later prune checks again"
         )
         click.echo(f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it{then}")
     if result.marked or waiting:
-        click.echo("a prune after --free-after frees what is marked for deletion")
+        click.echo("to free the marked data, prune again when the --free-after period has passed")
 
 
 @command("prune", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -116,17 +118,24 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     "--max-unused",
     metavar="SHARE",
     default="10%",
-    help="Repack packs with more garbage than this (10%). Unless this or --alone is given, only those of "
-    "older releases' snapshots: a restore from moved packs must search the whole index.",
+    help=(
+        "Rewrite packs in which more than this share is unused (10%). A restore from rewritten packs "
+        "must search the whole index. So without this option or --alone, only the packs of older "
+        "releases' snapshots are rewritten."
+    ),
 )
 @click.option(
     "--scheduled",
     is_flag=True,
-    help="Take turns with other scheduled prunes: do nothing if one has run within 50 minutes, and use the "
-    "longest --free-after of all.",
+    help=(
+        "Take turns with other scheduled prunes: do nothing if a scheduled prune has run within 50 "
+        "minutes. Use the longest --free-after of all scheduled prunes."
+    ),
 )
 @click.option(
-    "--alone", is_flag=True, help="Nothing else uses the repository: any --free-after is safe, even 0."
+    "--alone",
+    is_flag=True,
+    help="Promise that nothing else uses the repository. Then any --free-after is safe, even 0.",
 )
 def prune_command(
     context: CommandContext,
@@ -150,6 +159,9 @@ def prune_command(
     data for deletion, and a prune at least --free-after later frees it. Run it regularly. A take that lasts
     longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
     that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
+
+    \b
+    cw-snapshot repo prune --keep-last 3 --keep-daily 7 --dry-run
     """
     from cw_snapshot.coordinator.records import audit, leader
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
@@ -167,7 +179,9 @@ def prune_command(
         threads=context.settings.threads,
     )
     if job is not None and options.policy.empty:
-        raise UsageError(what="--job only limits the rules: give at least one --keep rule")
+        raise UsageError(
+            what="--job only chooses the job that the retention rules apply to: give at least one --keep rule"
+        )
     if scheduled and (alone or dry_run or not options.policy.empty):
         raise UsageError(
             what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
@@ -189,7 +203,11 @@ def prune_command(
     document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed is None)
     output = context.answer if dry_run else context.emit
     if agreed is None:
-        output("repo-prune", document, lambda: click.echo("skipped: another scheduled prune has the turn"))
+        output(
+            "repo-prune",
+            document,
+            lambda: click.echo("skipped: another scheduled prune is running, or has run within 50 minutes"),
+        )
         return 0
     output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
     _note_problems(result, versioned=versioned)
@@ -203,11 +221,11 @@ def _note_problems(result: PruneResult, *, versioned: bool) -> None:
             "space is freed when a lifecycle rule expires noncurrent versions, and their retention is over"
         )
     if result.retained:
-        note(f"{result.retained} objects are retained: the store does not let us delete them")
+        note(f"{result.retained} objects are retained: the file system or S3 server refuses to delete them")
     if result.full:
         note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
     if result.interrupted:
-        note("another prune is running; the next one frees the rest")
+        note("another prune is running; the next prune frees the rest")
     for problem in result.problems:
         note(f"not copied: {problem.message}")
     for fix in dict.fromkeys(problem.fix for problem in result.problems):

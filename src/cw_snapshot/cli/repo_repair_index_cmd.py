@@ -12,9 +12,12 @@ from cw_snapshot.errors import ExitCode
 @command("repair-index", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 def repair_index_command(context: CommandContext) -> int:
-    """Rebuild the index from the packs and delete its damaged parts.
+    """Rebuild the repository's index of chunks from the packs, and delete the index's damaged parts.
 
     Safe to interrupt, to repeat, and to run during a take.
+
+    \b
+    cw-snapshot repo repair-index
     """
     from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 

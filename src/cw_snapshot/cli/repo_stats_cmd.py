@@ -64,8 +64,11 @@ def stats_command(context: CommandContext) -> int:
     """Show what the repository holds and where it saves space.
 
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
-    each job's row. `repo prune` frees garbage; running takes also account for some. A keyframe or patch that
-    several versions of weights share counts once.
+    each job's row. `repo prune` frees garbage; the data of running takes also counts as garbage. A keyframe
+    or patch that several versions of weights share counts once.
+
+    \b
+    cw-snapshot repo stats --repo /mnt/snapshots
     """
     from cw_snapshot.storage.maintenance.stats import measure_repository
 

@@ -52,6 +52,10 @@ def verify_command(
     With --mark, resume-or-run and retention stop relying on damaged snapshots, and takes stop relying on
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
+
+    \b
+    cw-snapshot repo verify --sample 5%
+    cw-snapshot repo verify --read-data --mark
     """
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs

@@ -48,7 +48,9 @@ _FINAL_OUTPUT_SECONDS = 5.0
     ExitCode.AGAIN,
     meanings={
         ExitCode.OK: "the job ended with status 0; any other status of the job is passed on",
-        ExitCode.REFUSED: "already running, or its snapshots can't be restored here; nothing was started",
+        ExitCode.REFUSED: (
+            "the job is already running, or its snapshots can't be restored here; nothing was started"
+        ),
         ExitCode.ABORTED: "interrupted; if the job ran by then, it runs on",
         ExitCode.NOT_FOUND: "there is no repository; nothing was started",
         ExitCode.AGAIN: "the job was saved and ended, by --on-signal or a `take --stop`; start it again",
@@ -63,17 +65,19 @@ _FINAL_OUTPUT_SECONDS = 5.0
     type=FilesOption(),
     default="rewind",
     show_default=True,
-    help="For files that the job wrote to after the snapshot, as in `restore`.",
+    help="What to do with files that the job wrote to after the snapshot, as in `restore`.",
 )
 @click.option(
-    "--strict", is_flag=True, help="Refuse when the newest good snapshot can't be restored; try no other."
+    "--strict",
+    is_flag=True,
+    help="Refuse when the newest good snapshot can't be restored; don't try older snapshots.",
 )
 @notice_options("On this signal, such as USR1, take the job, end it, and exit with 75.")
 @click.option(
     "--requeue",
     "queue_again",
     is_flag=True,
-    help="In a Slurm batch job: requeue it after the job was saved and stopped.",
+    help="In a Slurm batch job: requeue the batch job after the job was saved and stopped.",
 )
 @click.option("--detach", is_flag=True, help="Don't wait for the job to end.")
 def resume_or_run_command(
@@ -91,8 +95,8 @@ def resume_or_run_command(
     until it ends. SIGTERM is forwarded to the job.
 
     This one line makes a job survive being requeued, on the same machine or another one with the same files.
-    A snapshot that can't be restored is marked, and the next older one is tried. While the store does not
-    answer nothing is started: queue the job again later.
+    A snapshot that can't be restored is marked as bad, and the next older snapshot is tried. While the
+    repository does not answer, nothing is started: queue the job again later.
 
     \b
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
@@ -128,7 +132,10 @@ def resume_or_run_command(
     print_start_findings(request.job, found["start_findings"])
     if done.snapshot and found["command"] != list(request.command):
         was = shlex.join(found["command"])
-        note(f"note: the job is still `{was}`; a new command is only for a start from the beginning")
+        note(
+            f"note: the restored job still runs `{was}`; a changed command applies only when the "
+            "job starts from the beginning"
+        )
     goes = f"goes on from {done.snapshot}" if done.snapshot else "starts from the beginning"
     context.emit(
         "resume-or-run",

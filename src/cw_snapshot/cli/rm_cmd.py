@@ -36,6 +36,9 @@ def rm_command(
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
     frees it. A job's name alone is refused here; `rm-job` removes an ended job and its logs.
+
+    \b
+    cw-snapshot rm 20261130T160742Z-1a2b3c4d
     """
     if bool(jobs) == bool(snapshots) or (jobs and force):
         raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
@@ -87,7 +90,9 @@ def _resolve(
     for token, ref in found.items():
         if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
             raise UsageError(
-                what=f"{token} is {ref.snapshot}, the newest good one, and not {last.snapshot}: name the "
-                "one to delete by its id"
+                what=(
+                    f"{token} is {ref.snapshot}, the newest good snapshot, and not {last.snapshot}: "
+                    "name the snapshot to delete by its id"
+                )
             )
     return list(dict.fromkeys(found.values()))

@@ -22,7 +22,7 @@ from cw_snapshot.errors import CwError, ExitCode
     ExitCode.NOT_FOUND,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.REFUSED: "a job still runs, or may",
+        ExitCode.REFUSED: "a job still runs, or may still run",
         ExitCode.ABORTED: "interrupted, or a node does not answer",
         ExitCode.NOT_FOUND: "no such job",
     },
@@ -32,7 +32,10 @@ from cw_snapshot.errors import CwError, ExitCode
 def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
     """Remove ended jobs: delete their records and logs on all their nodes, and free their ids.
 
-    Their snapshots stay; `rm` deletes those.
+    The jobs' snapshots stay; `rm` deletes snapshots.
+
+    \b
+    cw-snapshot rm-job llama
     """
     remove_jobs(context, jobs)
 
@@ -88,4 +91,7 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
         jobs.forget(job)
     if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:
-        note(f"warning: logs of {job} may be left on {', '.join(left)}; there, `rm-job {job}` removes them")
+        note(
+            f"warning: logs of {job} may be left on {', '.join(left)}; run `rm-job {job}` on those "
+            "nodes to remove the logs"
+        )

@@ -53,9 +53,9 @@ def run_command(
 ) -> int:
     """Start CMD as a job, in the background, in its own pid, mount and ipc namespaces.
 
-    Its code is not changed. It finds MASTER_ADDR, MASTER_PORT, NNODES and NODE_RANK in its environment, and
-    torchrun its PET_ variables. Its output goes to a file: see `cw-snapshot logs`. io_uring is hidden from
-    it, so that libraries use epoll instead.
+    The job's code is not changed. Its environment gets MASTER_ADDR, MASTER_PORT, NNODES, NODE_RANK and
+    torchrun's PET_ variables. Its output goes to a file: see `cw-snapshot logs`. io_uring is hidden from the
+    job, so that libraries use epoll instead.
 
     \b
     cw-snapshot run --job-id llama -- torchrun --nproc-per-node 8 train.py

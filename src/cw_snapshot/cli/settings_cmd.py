@@ -33,6 +33,9 @@ def settings_command(context: CommandContext) -> None:
 
     A flag overrides a CW_SNAPSHOT_* variable, and a variable overrides the configuration file. Sizes are in
     bytes. A running agent or policy runner keeps the settings with which it was started.
+
+    \b
+    cw-snapshot settings
     """
     has_flag = click.get_current_context().get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
     flags = {"state_dir": context.settings.state_dir} if has_flag else {}

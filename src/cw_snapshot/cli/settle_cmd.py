@@ -30,7 +30,7 @@ _OUTCOMES = {
     meanings={
         ExitCode.OK: "the migration is committed or aborted on all nodes, or none was open",
         ExitCode.REFUSED: "another command is working on the job",
-        ExitCode.ABORTED: "interrupted, or a node does not answer; run it again",
+        ExitCode.ABORTED: "interrupted, or a node does not answer; run this command again",
         ExitCode.NOT_FOUND: "no such job or node",
         ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
     },
@@ -48,6 +48,9 @@ def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: s
     """Finish an interrupted migration of JOB: commit it or abort it on all nodes.
 
     You need this only if `migrate` died or lost a node, and a message asks for it. It is safe to repeat.
+
+    \b
+    cw-snapshot settle llama
     """
     settle_migration(context, job, assume_dead)
 

@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.native import bundle_dir
     ExitCode.REFUSED,
     ExitCode.INTEGRITY,
     meanings={
-        ExitCode.OK: "criu was installed, or was there",
+        ExitCode.OK: "criu has been installed, or was installed already",
         ExitCode.REFUSED: "refused, or the package manager failed; criu was not installed",
         ExitCode.INTEGRITY: "a wrong checksum, or no bundle for this machine; nothing was installed",
     },
@@ -25,16 +25,23 @@ from cw_snapshot.snapshot.native import bundle_dir
 @settings_options()
 @click.argument("bundle", required=False, type=click.Path(readable=False))
 @click.option("--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from SHA256SUMS beside it.")
-@click.option("--force", is_flag=True, help="Install it even if there is a criu; ours is then used.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Install cw-snapshot's criu even if the machine has a criu. cw-snapshot then uses its own criu.",
+)
 def setup_criu_command(context: CommandContext, bundle: str | None, sha256: str | None, force: bool) -> None:
     """Install criu, unless this machine has criu 4.1 or newer with pycriu. Only pip installations need this.
 
     criu, nft and ip come from the system's package manager, apt or dnf. On Debian 12, whose criu is too old,
-    Debian 13's is unpacked into this Python environment, or into the folder that CW_SNAPSHOT_CRIU_BUNDLE
+    Debian 13's criu is unpacked into this Python environment, or into the folder that CW_SNAPSHOT_CRIU_BUNDLE
     names.
 
     On other systems, or without a network, give BUNDLE: the path or URL of
     cw-snapshot-VERSION-linux-ARCH.tar.zst. Its criu goes into that same folder.
+
+    \b
+    cw-snapshot setup-criu
     """
     from cw_snapshot.snapshot.criu.install import install
     from cw_snapshot.snapshot.criu.packages import install_from_packages

@@ -32,7 +32,7 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
     words = " ".join(process.get("cmdline", [])) or process.get("comm", "?")
     words = printable(truncate(words, _LONGEST_COMMAND))
     family = process.get("family_bytes", 0)
-    shared = f", {size_text(family)} of it shared with its family" if family else ""
+    shared = f", {size_text(family)} of it shared with its parent or children" if family else ""
     click.echo(
         f"{indent}{process['pid']} {words}  [{size_text(memory['data_bytes'] + family)}{shared}, "
         f"{process.get('threads', '?')} threads, uid {process.get('uid', '?')}]"
@@ -93,7 +93,7 @@ def _show_tensors(context: CommandContext, commit: Commit, *, pinned: bool, mark
         )
         size, stored = size_text(summary.get("tensor_bytes", 0)), size_text(summary.get("stored_bytes", 0))
         click.echo(
-            printable(f"{summary.get('tensors', '?')} tensors, {size}; it added {stored} to the store")
+            printable(f"{summary.get('tensors', '?')} tensors, {size}; it added {stored} to the repository")
         )
 
     context.answer("show", {**describe(commit, pinned=pinned, marked=marked), "trees": {}}, text)
@@ -109,6 +109,9 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
 
     Values that look secret in environments and command lines are hidden. Of a checkpoint or a version of
     weights, it shows the label and the sizes.
+
+    \b
+    cw-snapshot show latest:llama
     """
     from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots

@@ -102,16 +102,19 @@ def _of_nodes(operation: OperationRow) -> str:
 def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
     """List all takes, restores, migrations and recoveries, or only those of JOB.
 
-    Running ones show their phase and progress, recent ones their outcome. A recovery shows how long the job
-    was down and how much work it lost; only --json lists its restores too.
+    Running operations show their phase and progress. Recent operations show their outcome. A recovery shows
+    how long the job was down and how much work it lost; only --json lists its restores too.
 
     STATE is `running`, `ok`, an error code with its exit status, `died` if the command exited without
     recording an outcome, or `elsewhere` if it started on another machine and has not ended.
 
-    With a cluster store, the list includes what other machines do to jobs on several nodes. One of their
-    commands also shows as `died` while it is stopped or cut off from the store.
+    With a cluster store, the list includes what other machines do to jobs on several nodes. Another machine's
+    command also shows as `died` while it is stopped or cut off from the cluster store.
 
     Below the list are the jobs that their policy should recover or migrate but can't, each with a fix.
+
+    \b
+    cw-snapshot status llama
     """
     records, problems = context.store(), list[str]()
     found = summaries(context.settings, job, problems.append)

@@ -22,10 +22,10 @@ from cw_snapshot.errors import ExitCode, UsageError
     ExitCode.ABORTED,
     ExitCode.UNREACHABLE,
     meanings={
-        ExitCode.UNREACHABLE: "the cluster's store is away; the job has ended, but repeat the command",
+        ExitCode.UNREACHABLE: "the job has ended, but the cluster store does not answer; repeat the command",
         ExitCode.REFUSED: "the job is being restored",
         ExitCode.ABORTED: "the job was killed, and has not ended yet; or a node does not answer, and the job "
-        "has ended on the others",
+        "has ended on the other nodes",
     },
 )
 @settings_options("cluster")
@@ -45,7 +45,11 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @click.argument("job")
 def stop_command(context: CommandContext, grace: str | None, assume_dead: tuple[str, ...], job: str) -> None:
-    """Stop JOB: send SIGTERM to its root process, and SIGKILL if it has not ended after --kill-after."""
+    """Stop JOB: send SIGTERM to its root process, and SIGKILL if it has not ended after --kill-after.
+
+    \b
+    cw-snapshot stop llama --kill-after 30s
+    """
     try:
         limit = deadlines.STOP_GRACE if grace is None else parse_duration(grace)
     except ValueError as error:

@@ -36,7 +36,10 @@ def _warn(report: TakeReport) -> None:
         note(f"WARNING: {remark}")
     if report.local:
         for line in report.local.without_shadow:
-            note(f"warning: no shadow could be made, its pages were read during the pause [{line}]")
+            note(
+                "warning: a process could not be forked for copy-on-write, so its memory was read "
+                f"during the pause [{line}]"
+            )
         if remark := pause_warning(report.local.predicted, report.pause_seconds):
             note(f"note: {remark}")
 
@@ -72,11 +75,11 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 @click.option(
     "--pid",
     type=click.IntRange(min=1),
-    help="Take the tree below this process, which cw-snapshot did not start.",
+    help="Take this process and its descendants, which cw-snapshot did not start.",
 )
 @click.option("--container", metavar="NAME", help="Take the job in this container: its name, id or cgroup.")
 @click.option(
-    "--pod", metavar="NAMESPACE/POD", help="Take the job in this pod; add /CONTAINER to choose one."
+    "--pod", metavar="NAMESPACE/POD", help="Take the job in this pod; add /CONTAINER to choose a container."
 )
 @notice_options("Wait for this signal, such as USR1, and only then take.")
 @click.option("--stop", "stop_job", is_flag=True, help="Kill the job once its snapshot is durable.")
@@ -90,7 +93,7 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 @click.option(
     "--gpu",
     is_flag=True,
-    help="The job may use NVIDIA GPUs. Not yet tried on a real one; see docs/guides/gpu.md.",
+    help="The job may use NVIDIA GPUs. Not yet tried on a real GPU; see docs/guides/gpu.md.",
 )
 @click.option(
     "--force",
@@ -148,7 +151,9 @@ def take_command(
     elif pid is not None:
         for view in store.all_running(note):
             if view.state is JobState.RUNNING and view.record.init == pid:  # which `ps` shows
-                raise UsageError(what=f"process {pid} belongs to job {view.record.id}; take that by its name")
+                raise UsageError(
+                    what=f"process {pid} belongs to job {view.record.id}; take that job by its name"
+                )
     elif not job:
         raise UsageError(what="name a job, or a process with --pid, --container or --pod")
     request = TakeRequest(
@@ -162,7 +167,7 @@ def take_command(
     repository = context.repository()
     warn_if_no_conditional_writes(repository)
     if notice and not notice.wait(site.running_check(request), partial(site.expected_durable, request)):
-        raise JobNotRunningError(job=request.job, state="it ended before the notice came")
+        raise JobNotRunningError(job=request.job, state="it ended before the signal of --on-signal came")
     with TerminalProgress() as display:
         taking = partial(take, request, site, repository, display)
         report = notice.retry_take(taking) if notice else taking()

@@ -95,7 +95,7 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
             "/"
         ):
             own = name == "CW_SNAPSHOT_REPOSITORY" and request.words[0] in ON_OWN_REPOSITORY
-            hints = ["to work on it with your own rights, name it with --repo"] if own else []
+            hints = ["to work on that repository with your own rights, name it with --repo"] if own else []
             raise OnlyForRootError(what=f"another {name} than the agent's", evidence=hints)
     os.environ |= {name: value for name, value in request.environment.items() if _PASSED.fullmatch(name)}
     if not settings.strict_start and _STRICT in request.environment:  # a user can't turn it off

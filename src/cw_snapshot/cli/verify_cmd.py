@@ -53,19 +53,24 @@ def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool, tenso
         return problem.fix
     if tensors:
         return (
-            "`cw-snapshot repo verify --read-data --mark` marks all damaged entries, and keeps new ones from "
-            "relying on damaged packs. Load a sound checkpoint; restart a publisher, which writes a keyframe."
+            "`cw-snapshot repo verify --read-data --mark` marks all damaged entries, and keeps new "
+            "entries from relying on damaged packs. For a checkpoint, load an undamaged "
+            "checkpoint. For weights, restart the publisher, which then stores all weights again."
         )
     if not marked:
         return (
-            "`cw-snapshot repo verify --read-data --mark` marks all damaged snapshots, and keeps new ones "
-            "from relying on damaged packs; until then restore a sound snapshot."
+            "`cw-snapshot repo verify --read-data --mark` marks all damaged snapshots, and keeps new "
+            "snapshots from relying on damaged packs. Until then, restore an undamaged snapshot."
         )
     return (
-        "take a new snapshot if the job still runs: it relies on nothing that was found damaged, and "
-        "repairs older ones where the job still has the same pages. Otherwise restore a sound snapshot; "
-        "`cw-snapshot rm` deletes damaged ones."
-    ) + ("" if everything else " `cw-snapshot repo verify --read-data --mark` checks everything else.")
+        "take a new snapshot if the job still runs. The new snapshot uses no data that was found "
+        "damaged. It also repairs older snapshots where the job still has the same pages. Otherwise "
+        "restore a sound snapshot; `cw-snapshot rm` deletes damaged snapshots."
+    ) + (
+        ""
+        if everything
+        else " `cw-snapshot repo verify --read-data --mark` checks the rest of the repository."
+    )
 
 
 def print_problems(
@@ -97,7 +102,9 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "cluster")
-@click.option("--sample", metavar="SHARE", default="100%", help="Read back this share only, such as 5%.")
+@click.option(
+    "--sample", metavar="SHARE", default="100%", help="Read back only this share of the chunks, such as 5%."
+)
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
@@ -106,14 +113,17 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
 @click.option(
     "--mark",
     is_flag=True,
-    help="Mark it if damaged. Then resume-or-run and retention stop relying on it, and takes stop "
-    "relying on the damaged packs.",
+    help="Mark the snapshot as bad if it is damaged. Then resume-or-run and retention stop relying on "
+    "the snapshot, and takes stop relying on the damaged packs.",
 )
 @click.argument("snapshot", metavar="SNAP")
 def verify_command(context: CommandContext, sample: str, seed: int | None, mark: bool, snapshot: str) -> int:
     """Check that SNAP is complete and that its chunks match their hashes.
 
     Lists every problem. A restore always verifies what it reads.
+
+    \b
+    cw-snapshot verify latest:llama
     """
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs, unmark_bad

@@ -35,7 +35,7 @@ class NothingToWaitForError(CwError):
         ExitCode.OK: "the job ended with status 0, or the operation succeeded; any other status of the job "
         "or operation is passed on",
         ExitCode.REFUSED: "the operation runs on another machine, and there is no cluster store",
-        ExitCode.UNREACHABLE: "the cluster's store does not answer",
+        ExitCode.UNREACHABLE: "the cluster store does not answer",
         ExitCode.ABORTED: "interrupted (the job or operation runs on), or the operation's command died",
         ExitCode.NOT_FOUND: "no such job or operation",
     },
@@ -49,7 +49,11 @@ def wait_command(context: CommandContext, what: str) -> int:
     counts. A job that was killed together with its init has no status; the exit code is then 1.
 
     For a take or restore, exit as its command does. OP is the id of an operation or a unique prefix of one,
-    `latest`, or `latest:JOB`. A name that is both means the job.
+    `latest`, or `latest:JOB`. If a name matches both a job and an operation, it means the job.
+
+    \b
+    cw-snapshot wait llama
+    cw-snapshot wait latest:llama
     """
     environment = context.job_environment()
     with suppress(JobNotFoundError, InvalidNameError):

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 _RETRY_SECONDS = 5.0
 _MEANINGS = {
-    ExitCode.REFUSED: "FOLDER has other weights or no room or is another user's, or NAME holds snapshots",
+    ExitCode.REFUSED: (
+        "FOLDER holds other weights, is full, or belongs to another user; or NAME holds snapshots"
+    ),
     ExitCode.ABORTED: "interrupted, or the command of --then failed",
     ExitCode.NOT_FOUND: "with --once: no such name or version",
     ExitCode.INTEGRITY: "with --once: the stored weights are damaged",
@@ -36,7 +38,7 @@ _MEANINGS = {
 class ThenFailedError(CwError):
     """{folder} has {version}, but the command of --then ended with status {status}.
 
-    Fix: see its output. The engine may still serve the version before.
+    Fix: see that command's output. The inference engine may still serve the previous version.
     """
 
     code = "then-failed"
@@ -62,7 +64,7 @@ def weights_command() -> None:
 @click.option(
     "--readers",
     metavar="GROUP",
-    help="Let this group, or `all`, read FOLDER, for another user's engine.",
+    help="Let this group, or `all`, read FOLDER. Needed if the inference engine runs as another user.",
 )
 @click.argument("name")
 @click.argument("folder", type=GivenPath())
@@ -79,9 +81,10 @@ def follow_command(
 ) -> None:
     """Keep FOLDER/model.safetensors at the newest weights under NAME, for transformers, vLLM or SGLang.
 
-    The file is replaced at once by each whole, checked version. If the store does not answer, a version is
-    damaged or COMMAND fails, this says so and tries again. COMMAND gets the variables CW_WEIGHTS_FOLDER,
-    CW_WEIGHTS_VERSION and CW_WEIGHTS_ID. The next version is fetched when it has ended.
+    Each version is fetched and checked, and then replaces the file atomically. If the repository does not
+    answer, a version is damaged or COMMAND fails, the error is printed and the step is retried. COMMAND gets
+    the variables CW_WEIGHTS_FOLDER, CW_WEIGHTS_VERSION and CW_WEIGHTS_ID. The next version is fetched when
+    COMMAND has ended.
 
     \b
     cw-snapshot weights follow llama.weights /dev/shm/policy --then ./reload-engine

@@ -49,13 +49,13 @@ EXIT_MEANING: dict[ExitCode, str] = {
     ExitCode.ABORTED: "aborted; the job keeps running",
     ExitCode.LOST: "snapshot lost after the pause; the job keeps running",
     ExitCode.NOT_FOUND: "no such job, snapshot or repository",
-    ExitCode.INTEGRITY: "damaged or foreign data, or a wrong key",
-    ExitCode.UNREACHABLE: "the store does not answer",
+    ExitCode.INTEGRITY: "the data is damaged or belongs to another repository, or the key is wrong",
+    ExitCode.UNREACHABLE: "the repository or the cluster store does not answer",
     ExitCode.NOT_PERMITTED: "not permitted",
     ExitCode.HARMED: "the job may be harmed; the report says how",
     ExitCode.WARNINGS: "works, with warnings",
     ExitCode.FAILURES: "something needed is missing",
-    ExitCode.AGAIN: "the job was saved and ended because of a notice: start it again",
+    ExitCode.AGAIN: "the job was saved and ended because of a preemption notice: start the job again",
 }
 
 
@@ -138,7 +138,8 @@ class InternalError(CwError):
 class SystemFailedError(CwError):
     """The system refused: {why}.
 
-    Fix: address that error. Set CW_SNAPSHOT_TRACEBACK=1 to see where it happened.
+    Fix: correct the cause of that error from the operating system. Set CW_SNAPSHOT_TRACEBACK=1 to see where
+    it happened.
     """
 
     code = "system-failed"

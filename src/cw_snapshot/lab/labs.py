@@ -56,7 +56,7 @@ class LabNotFoundError(CwError):
 class LabNodeNotFoundError(CwError):
     """Lab {lab} has no node {node}; it has n1 to n{count}.
 
-    Fix: name one of these.
+    Fix: name one of these nodes.
     """
 
     code = "node-not-found"
@@ -76,7 +76,7 @@ class NodeKilledError(CwError):
 class LabDiffersError(CwError):
     """Lab {lab} is already up, with {nodes} nodes and {nics} NICs{etcd}.
 
-    Fix: `cw-snapshot lab down --lab {lab}` first, or give the new one another name with --lab.
+    Fix: `cw-snapshot lab down --lab {lab}` first, or give the new lab another name with --lab.
     """
 
     code = "lab-differs"

@@ -38,7 +38,7 @@ queue, at times only once a second (net/core/link_watch.c).
 class NoSuchNicError(CwError):
     """Node {node} has no NIC {nic}; it has {nics}.
 
-    Fix: name one of these. The management NIC can't be cut, because the node's agent listens on it.
+    Fix: name one of these NICs. The management NIC can't be cut, because the node's agent listens on it.
     """
 
     code = "no-such-nic"

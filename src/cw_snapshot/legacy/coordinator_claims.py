@@ -18,7 +18,8 @@ _CLAIMS = {code: claim for claim, code in _CODES.items()}
 
 
 class BrokerGoneError(CwError):
-    """The coordinator went away while pages were stored; the job runs on.
+    """The connection to the coordinator was lost while the job's memory was being stored. The job keeps
+    running.
 
     Fix: take again.
     """

@@ -88,7 +88,9 @@ class IndexReplication:
                         needs[layout.pack_name(index.packs[pack])][tree.node] += int(count)
                     chunks = chunks[rows < 0]
                 if len(chunks):
-                    raise InternalError(what=f"{len(chunks)} chunks of {tree.node} are in no index")
+                    raise InternalError(
+                        what=f"{len(chunks)} chunks of {tree.node} are missing from the index"
+                    )
         old = [row for row, digest in enumerate(known.packs) if layout.pack_name(digest) in needs]
         return [*new, *known.indexed_packs(old)], needs
 

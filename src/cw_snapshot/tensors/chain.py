@@ -48,10 +48,10 @@ class Chain:
         rows = [JsonFields(row, "a link") for row in fields.sequence("links")]
         ranks = fields.number("ranks")
         if not rows or not ranks or ranks * len(rows) != len(commit.nodes):
-            raise ValueError("its chain does not fit its manifests")
+            raise ValueError("its list of keyframe and patches does not match its manifests")
         parent = fields.optional_text("parent")
         if parent is not None and not is_snapshot_id(parent):
-            raise ValueError("the parent of its chain is no id")
+            raise ValueError("its parent version is not a valid id")
         links = (
             Link(row.hex("state", 16).hex(), tuple(islice(nodes, ranks)), row.number("bytes")) for row in rows
         )

@@ -53,13 +53,13 @@ class EngineNames:
             return cls()
         fields = JsonFields(parse_object(files[FILE]))
         if fields.text("schema") != _SCHEMA:
-            raise ValueError("its names for engines have a newer format")
+            raise ValueError("its table of tensor names for inference engines has a newer format")
         parts = {}
         for row in map(JsonFields, fields.sequence("tensors")):
             name, shape = _parse_part(row)
             found = [_parse_part(JsonFields(part)) for part in row.sequence("parts")]
             if sum(math.prod(part_shape) for _, part_shape in found) != math.prod(shape):
-                raise ValueError(f"the parts of {name[:200]!r} do not make it up")
+                raise ValueError(f"the parts of {name[:200]!r} do not add up to the whole tensor")
             parts[name, shape] = found
         return cls(parts, [str(name) for name in fields.sequence("unconverted")])
 

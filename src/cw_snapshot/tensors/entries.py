@@ -41,7 +41,9 @@ class Entry:
             if self.tensors.get(piece.name) != piece.whole or len(data) != piece.nbytes:
                 evidence = [f"wanted: {piece}", f"stored: {self.tensors.get(piece.name)}"]
                 raise TensorMismatchError(
-                    what=self.name, fix="load it into the same model.", evidence=evidence
+                    what=self.name,
+                    fix="load the tensors into the same model that saved them.",
+                    evidence=evidence,
                 )
             by_name.setdefault(piece.name, []).append(piece)
         for rank in self.ranks:

@@ -31,7 +31,7 @@ class TensorMismatchError(CwError):
 class NoEntryError(CwError):
     """The repository has {what} under the name {name}.
 
-    Fix: `cw-snapshot list` shows the names, and what each holds.
+    Fix: `cw-snapshot list` shows the names, and whether each holds snapshots, checkpoints or weights.
     """
 
     code = "no-entry"
@@ -61,7 +61,7 @@ class UnsupportedValueError(CwError):
 class TensorChangedError(CwError):
     """{key} was changed outside `optimizer.step()` while it was copied in the background. Nothing was stored.
 
-    Fix: leave out `defer=True`, and all tensors are copied before the call returns.
+    Fix: leave out `defer=True`. All tensors are then copied before the call returns.
     """
 
     code = "tensor-changed"
@@ -69,7 +69,7 @@ class TensorChangedError(CwError):
 
 
 class SaveFailedError(CwError):
-    """A checkpoint of {name} was not saved. The earlier ones and the training's state are unharmed.
+    """A checkpoint of {name} was not saved. The earlier checkpoints and the training's state are unharmed.
 
     Fix: remove the cause and save again. To train on without this checkpoint, catch this error and repeat
     the call that raised it, on all ranks alike.
@@ -121,9 +121,10 @@ class PublishFailedError(CwError):
 
 
 class EntryDeletedError(CwError):
-    """{entry} was deleted while it was read. What was being loaded is incomplete.
+    """{entry} was deleted while it was read. The tensors that were being loaded are incomplete.
 
-    Fix: load a newer one. To keep one from the training's `keep_last`, use `cw-snapshot pin` first.
+    Fix: load a newer checkpoint or version. To stop the training's `keep_last` from deleting an entry, pin
+    the entry with `cw-snapshot pin` before you load it.
     """
 
     code = "entry-deleted"
@@ -134,7 +135,8 @@ class SaveMismatchError(CwError):
     """The ranks are not making the same save. Nothing was stored.
 
     Fix: make each call on all ranks, with the same name and `checkpoint_id`, and give each save a
-    `checkpoint_id` of its own. If a call has raised on some ranks only, the ranks are a save apart: restart.
+    `checkpoint_id` of its own. If a call has raised on some ranks only, the ranks are out of step by one
+    save: restart the training.
     """
 
     code = "save-mismatch"
@@ -142,7 +144,8 @@ class SaveMismatchError(CwError):
 
 
 class UnsupportedTorchError(CwError):
-    """torch {version} runs `dcp.async_save` in a way that we can't follow, so nothing was stored.
+    """torch {version} runs `dcp.async_save` in a way that cw-snapshot does not support, so nothing was
+    stored.
 
     Fix: use `dcp.save`, or a torch from {oldest} to {newest}. Don't pass what `Writer.stage` returns to a
     thread of your own.
@@ -153,7 +156,8 @@ class UnsupportedTorchError(CwError):
 
 
 class UnmergedAdapterError(CwError):
-    """The weights have an adapter's names, such as {name}. An engine would find none of its own there.
+    """The weights have the tensor names of a PEFT adapter, such as {name}. An inference engine would find
+    none of the names that it expects.
 
     Fix: publish the merged weights under the base model's names. Or publish only
     `peft.get_peft_model_state_dict(model)`, with `files` that have adapter_config.json and no config.json.

@@ -4,6 +4,9 @@
 renamed over it. An engine may have mapped the file, so its content never changes while anybody has it open.
 
 The file of the version before stays as a spare. Patching that saves copying the whole model for each version.
+
+The spare is reused only on tmpfs, ext4 and XFS, and only if no process has it open or mapped. Otherwise
+`model.safetensors` is copied.
 """
 
 from __future__ import annotations
@@ -186,7 +189,7 @@ class FolderCopy:
         except OSError as error:
             fix = "give a folder that you may write to, and as readers a group that you are in"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                fix = "give a folder with room for the weights twice"
+                fix = "give a folder with room for two copies of the weights"
             raise WeightsFolderError(folder=self.path, what=error.strerror or str(error), fix=fix) from error
         finally:
             self._held = None
@@ -231,7 +234,7 @@ class FolderCopy:
                 shutil.copyfile(self._file(MODEL), following)
         with _open(following, "r+b") as stream:
             if state is not None and not layout.fits(stream):
-                raise TensorsDamagedError(entry=str(self.path), what="its file has a wrong size")
+                raise TensorsDamagedError(entry=str(self.path), what="the file of weights has a wrong size")
             # A full disk would otherwise kill the process with SIGBUS.
             os.posix_fallocate(stream.fileno(), 0, _header_size(stream) + layout.data_size)
             return layout.map(stream, mmap.ACCESS_WRITE)
@@ -268,7 +271,9 @@ class FolderCopy:
         if odd := next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None):
             what = f"safetensors has no {odd.dtype}, the dtype of {odd.name!r}"
             raise WeightsFolderError(
-                folder=self.path, what=what, fix="load it with a Reader, or a Follower without a folder"
+                folder=self.path,
+                what=what,
+                fix="load these weights with a Reader, or with a Follower that has no folder",
             )
         in_memory = {tensor.name for tensor in tensors}
         if self._for_engine and (unmerged := unmerged_adapter_name(sorted(in_memory), files)):
@@ -277,8 +282,9 @@ class FolderCopy:
             names = adapter_names(tensors) if is_adapter(files) else EngineNames.among(files)
         if unconverted := sorted(in_memory.intersection(names.unconverted)):
             _log.warning(
-                "%d tensors in %s, such as %r, are not as save_pretrained writes them. transformers reads "
-                "them; check that another engine does.",
+                "%d tensors in %s, such as %r, are not as save_pretrained writes them. "
+                "transformers can read these tensors; if you use another inference engine, check "
+                "that it can too.",
                 len(unconverted),
                 self.path,
                 unconverted[0][:200],

@@ -104,7 +104,7 @@ def _open_folder_in(around: Path, name: str, path: Path) -> int:
 
 
 def _refuse_other_users(seen: os.stat_result, path: Path) -> None:
-    fix = "give a folder that does not exist yet, for example below this one"
+    fix = "give a folder that does not exist yet, for example a subfolder of this folder"
     if seen.st_uid not in (0, os.geteuid()):
         raise WeightsFolderError(folder=path, what=f"it belongs to uid {seen.st_uid}", fix=fix)
     if os.geteuid() == 0 and seen.st_mode & (stat.S_IWGRP | stat.S_IWOTH):

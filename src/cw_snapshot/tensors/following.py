@@ -105,7 +105,7 @@ class VersionReader:
             self.aliases = {name: aliases.text(name) for name in self._last.metadata[0]["aliases"]}
             """For each tied tensor, the name under which it is stored."""
             if not set(self.aliases.values()) <= self._last.tensors.keys():
-                raise ValueError("a tensor is tied to one that it does not have")
+                raise ValueError("a tensor is tied to another tensor that this version lacks")
 
     def update(self, copy: WeightsCopy) -> None:
         """Make the copy hold this version.
@@ -163,7 +163,9 @@ class VersionReader:
             return self._last
         entry = Entry(self._series.repository, self._commit, link.nodes)
         if set(entry.pieces) != set(self._last.pieces):
-            raise TensorsDamagedError(entry=self._name, what="the links of its chain have different tensors")
+            raise TensorsDamagedError(
+                entry=self._name, what="its keyframe and patches have different tensors"
+            )
         return entry
 
     def _fetch(self, links: Sequence[Link]) -> dict[Piece, list[ByteArray]]:
@@ -193,14 +195,14 @@ class VersionReader:
 
         def check(piece: Piece, expected: object) -> None:
             if digest(_patch_piece(arrays, piece, patches.get(piece, ()) if patches else ())) != expected:
-                raise ValueError(f"the digest of {piece.name[:200]!r} is not the publisher's")
+                raise ValueError(f"the checksum of {piece.name[:200]!r} differs from the publisher's")
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
             digests = [
                 one for values in self._last.metadata for one in JsonFields(values).sequence("digests")
             ]
             if len(digests) != len(self._last.pieces):
-                raise ValueError("it has not one digest for each piece")
+                raise ValueError("the number of checksums differs from the number of tensor shards")
             list(pool.map(check, self._last.pieces, digests))
 
 

@@ -142,7 +142,7 @@ def parse_piece(fields: JsonFields) -> Piece:
 def parse_shape(fields: JsonFields, key: str) -> Shape:
     values = fields.sequence(key)
     if len(values) > MAX_DIMENSIONS or not all(type(n) is int and 0 <= n <= MAX_TENSOR_SIZE for n in values):
-        raise ValueError(f'field "{key}" is no shape')
+        raise ValueError(f'field "{key}" is not a tensor shape')
     return tuple(values)
 
 

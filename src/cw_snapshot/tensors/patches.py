@@ -8,7 +8,8 @@ as integers (native/storage/word_patch.c). For each block of `BLOCK_WORDS` words
     u32 for each plane  the size of its zstd frame; 0 for a plane of zeros
     the frames          four planes of gaps, then one of differences for each byte of a word
 
-Like XOR, a patch gives wrong weights if it is applied twice or to another base: compare digests afterwards.
+The differences are mostly 1 or -1, which XOR would turn into several bits. Like XOR, a patch gives wrong
+weights if it is applied twice or to another base: compare digests afterwards.
 """
 
 from __future__ import annotations

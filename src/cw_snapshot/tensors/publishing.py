@@ -3,6 +3,12 @@
 Each rank keeps a copy of its pieces as they were last published, and stores patches for them alone. Rank 0
 commits. After any failure on any rank, all ranks forget their copies, so no patch is made against weights
 that replicas can't have.
+
+To save requests, a patch's commit does not check for prunes. Instead, a keyframe is stored if the chain is
+marked for deletion, or if the version before is gone, before or after the commit. After a keyframe or a long
+delay, the commit is checked like a take's.
+
+Ranks exchange only their layouts, their manifests' digests and their errors, on a gloo group.
 """
 
 from __future__ import annotations
@@ -271,7 +277,9 @@ class VersionWriter:
             if published := self._on_first(partial(self._commit_keyframe, ranks, watch)):
                 self._begin_chain(ranks, watch)
                 return published
-        raise PrunedMeanwhileError(what=f"a prune has taken the data of {_KEYFRAME_TRIES} tries")
+        raise PrunedMeanwhileError(
+            what=f"a prune deleted the stored data in each of {_KEYFRAME_TRIES} attempts"
+        )
 
     def _commit_keyframe(self, ranks: Sequence[RankManifest], watch: Stopwatch) -> _Base | None:
         ids = self._series.ids()

@@ -95,8 +95,10 @@ def export_checkpoint(
     if prefix is None or not chosen:
         keys = ", ".join(sorted({name.partition(".")[0][:80] for name in entry.tensors})[:10])
         raise UsageError(
-            what=f"{entry.name} is a checkpoint with tensors under these keys: {keys}. Name the model's with "
-            "--prefix KEY, or give --prefix '' for all"
+            what=(
+                f"{entry.name} is a checkpoint with tensors under these keys: {keys}. Name the model's "
+                "key with --prefix KEY, or give --prefix '' for all tensors"
+            )
         )
     version = WeightsVersion(commit.job, commit.snapshot, None, "checkpoint")
     with folder.locked(), series.reading(commit):

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 if find_spec("torch") is None:
     raise ModuleNotFoundError(
         "cw_snapshot.torch needs PyTorch, which this Python does not have. Fix: install cw-snapshot into the "
-        "environment of your training, or run `pip install torch` in this one.",
+        "environment of your training, or run `pip install torch` in this environment.",
         name="torch",
     )
 

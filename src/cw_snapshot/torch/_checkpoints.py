@@ -184,7 +184,9 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     def write_data(self, plan: Any, planner: Any) -> Any:
         identity, turn = self._current.identity, self._current.turn
         if identity is None or self._current.written:
-            raise UsageError(what="A signal handler has used this Writer in mid-save: give it its own.")
+            raise UsageError(
+                what="A signal handler has used this Writer during a save: give the handler its own Writer."
+            )
         self._current.written = True
         tensors: dict[Piece, torch.Tensor] = {}
         objects: dict[str, Any] = {}
@@ -341,7 +343,7 @@ class Reader(StorageReader):  # type: ignore[misc]
 
 def _path(path: object) -> tuple[str | int, ...]:
     if not isinstance(path, list) or not all(isinstance(part, str | int) for part in path):
-        raise ValueError("a key's path is no list of names and numbers")
+        raise ValueError("a key's path is not a list of names and numbers")
     return tuple(path)
 
 

@@ -84,8 +84,10 @@ class Update:
         """Return the tensors without copying them, as for an engine's `load_weights`. Do not change them."""
         if not self._follower._replica.is_intact(self._staged):
             raise UsageError(
-                what=f"Version {self.version} was overwritten when another was staged. Apply each update "
-                "before the next is staged, or give the Follower a folder."
+                what=(
+                    f"Version {self.version} was overwritten when another version was staged. Apply "
+                    "each update before the next is staged, or give the Follower a folder."
+                )
             )
         tensors = {
             tensor.name: tensor_of(data, dtype_named(tensor.dtype), tensor.shape)
@@ -115,11 +117,15 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
     """Return each of the model's tensors or shards with what to copy into it, tied ones once."""
     sources, aliases = update.state_dict(), update._staged.aliases
     used = {aliases.get(name, name) for name in targets}
-    faults = [f"{name} is only in the version" for name in sources if aliases.get(name, name) not in used][:5]
+    faults = [
+        f"{name} is in the published weights, but not in the model"
+        for name in sources
+        if aliases.get(name, name) not in used
+    ][:5]
     pairs = {}
     for name, target in targets.items():
         if name not in sources:
-            faults.append(f"{name} is only in the model")
+            faults.append(f"{name} is in the model, but not in the published weights")
         elif target.is_meta:
             faults.append(f"{name} is on the meta device")
         elif (source := sources[name]).shape != target.shape:
@@ -130,6 +136,6 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
             if local.numel():
                 pairs[id(source), local.data_ptr() or id(local)] = copyable(local, source[box])
     if faults:
-        fix = "apply it to a model of the published architecture, whose tensors have memory."
+        fix = "apply the update to a model of the published architecture, with no tensors on the meta device."
         raise TensorMismatchError(what=f"the model (version {update.version})", fix=fix, evidence=faults[:10])
     return list(pairs.values())

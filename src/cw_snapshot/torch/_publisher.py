@@ -62,7 +62,7 @@ def version_number(version: Any) -> int:
 def unwrapped(state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Return a model's tensors by the names that they have without wrappers."""
     if not isinstance(state, Mapping) or not state:
-        raise UsageError(what="weights are tensors by name: give model.state_dict()")
+        raise UsageError(what="the weights must be a mapping from names to tensors: give model.state_dict()")
     for name, tensor in state.items():
         if not isinstance(name, str) or not isinstance(tensor, torch.Tensor):
             raise UsageError(what=f"{name!r} is a {type(tensor).__name__}: give only tensors, by name")
@@ -132,7 +132,10 @@ class Publisher:
         """
         if not self._in_call.acquire(blocking=False):
             raise UsageError(
-                what="A signal handler or a thread has called publish while another call copies."
+                what=(
+                    "A signal handler or a thread has called publish while another call of publish was "
+                    "copying tensors."
+                )
             )
         try:
             return self._publish(unwrapped(state_dict), version_number(version))
@@ -252,7 +255,7 @@ class Publisher:
 
 
 def _read_files(files: _FilePath | Mapping[str, bytes] | None) -> dict[str, bytes]:
-    too_large = UsageError(what=f"the files have more than {MAX_FILES_SIZE >> 20} MiB: give only small ones")
+    too_large = UsageError(what=f"the files have more than {MAX_FILES_SIZE >> 20} MiB: give only small files")
     if files is None or isinstance(files, Mapping):
         for name, data in (files or {}).items():
             if not is_small_file(name) or not isinstance(data, bytes):

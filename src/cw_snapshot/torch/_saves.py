@@ -1,4 +1,9 @@
-"""The saves of this process: one at a time, each of a copy of its state, and none that fails unnoticed."""
+"""The saves of this process: one at a time, each of a copy of its state, and none that fails unnoticed.
+
+DCP pairs the ranks' calls by their order alone. So each rank sends the name, the label and, unless the label
+is new, the number of its calls that have raised. Rank 0 commits only if all agree. Before a save's future
+gets `pruned-meanwhile`, all ranks run the save again from their copies.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,12 @@
 
 By default all are copied in the call; on a GPU that only queues the copy. With `defer`, the caller promises
 that only `optimizer.step()` changes parameters and optimizer state. Those are then copied during the next
-forward and backward pass, and a hook makes the next step wait.
+forward and backward pass, and a hook makes the next step wait. On a GPU, the copy runs on a side stream, and
+only the training's stream waits. Buffers are still copied in the call: BatchNorm changes its buffers in the
+forward pass, and torch does not count that as a change.
+
+A fork would not help. Adam rewrites every page, so the copy would come back as page faults, and a child has
+no GPU memory.
 """
 
 from __future__ import annotations

@@ -47,8 +47,8 @@ def model_facts(files: Mapping[str, bytes], dtype: torch.dtype | None) -> ModelF
         return ModelFacts(_saved_names(model) if converts else EngineNames(), in_float32)
     except Exception as error:
         _log.warning(
-            "transformers could not say which names it saves for this config.json (%s: %s). Replicas' "
-            "folders get the names of the state_dict: check that your engine reads those.",
+            "transformers could not say which tensor names it saves for this config.json (%s: %s). Replicas' "
+            "folders get the names of the state_dict: check that your inference engine reads these names.",
             type(error).__name__,
             error,
         )

@@ -72,7 +72,8 @@ def _refuse_within_lock() -> None:
     while frame:
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _HOLDERS_OF_LOCKS:
             raise UsageError(
-                what="A signal handler can't save at this instant: it has interrupted the holder of a lock "
-                "that the save needs. Let the handler set a flag, and save in the training loop."
+                what="A signal handler can't save at this instant: the handler has interrupted code "
+                "that holds a lock that the save needs. Let the handler set a flag, and save in "
+                "the training loop."
             )
         frame = frame.f_back

@@ -111,7 +111,7 @@ def test_takes_do_not_overlap(ask: Ask) -> None:
 
 def test_a_time_without_a_unit_is_pointed_out(ask: Ask) -> None:
     notes = ask(work="1d", mtbf="50000@4096", checkpoint_restart=15, snapshot_lag=0, spares=3)["notes"]
-    assert "without a unit, read as seconds: mtbf, checkpoint_restart" in notes
+    assert "these inputs have no unit, and were read as seconds: mtbf, checkpoint_restart" in notes
 
 
 def test_spares_run_out_and_cost(ask: Ask) -> None:

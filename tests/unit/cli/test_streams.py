@@ -82,7 +82,7 @@ def test_the_loss_is_told(run: Run, repository: Path) -> None:
     with leading_to(_full, 1):
         done = run("repo", "init")
     assert done.code == 0
-    assert "the work is done; only its output was lost: No space left on device" in done.err
+    assert "the command has done its work; only its output was lost: No space left on device" in done.err
 
 
 def test_output_that_was_all_that_was_wanted(run: Run, snapshot: str) -> None:

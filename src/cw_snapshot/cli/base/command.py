@@ -164,8 +164,8 @@ def warn_if_no_conditional_writes(repository: Repository) -> None:
     """
     if not repository.config.conditional_writes:
         note(
-            "warning: this store ignores If-None-Match: snapshots are safe only as long as one command "
-            "at a time writes to this repository"
+            "warning: the repository's server ignores If-None-Match: snapshots are safe only as "
+            "long as one command at a time writes to this repository"
         )
 
 
@@ -270,7 +270,9 @@ def settings_options(*names: str) -> Decorator:
             "--repo", "repository", metavar="URL", help="The repository: a path or s3://BUCKET/PREFIX."
         ),
         "cluster": option(
-            "--cluster", metavar="FILE", help="The cluster file: the nodes' addresses and our certificate."
+            "--cluster",
+            metavar="FILE",
+            help="The cluster file: the nodes' addresses and the coordinator's certificate.",
         ),
         "passphrase_file": option(
             "--passphrase-file",
@@ -281,13 +283,16 @@ def settings_options(*names: str) -> Decorator:
         "max_pause": option(
             "--max-pause",
             metavar="DURATION",
-            help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets; 10m for"
+            help="Abort if the job would pause for longer than this (5s, plus 1s for every 1,000 "
+            "sockets; 10m for"
             " `migrate --gpu`).",
         ),
         "carry_size": option(
             "--carry-size",
             metavar="SIZE",
-            help="Store large written files in the snapshot, up to this total (32M).",
+            help=(
+                "Store the large files that the job is writing in the snapshot, up to this total size (32M)."
+            ),
         ),
         "gpu_custom_storage": option(
             "--gpu-custom-storage",
@@ -295,7 +300,9 @@ def settings_options(*names: str) -> Decorator:
             default=None,
             help="With --gpu: copy GPU memory to pinned memory outside the job. Needs driver 615.",
         ),
-        "threads": option("--threads", type=int, help="Threads that read, compress and store."),
+        "threads": option(
+            "--threads", type=int, help="How many threads read, compress and store the job's memory."
+        ),
         "trust": option(
             "--trust",
             is_flag=True,
@@ -310,7 +317,10 @@ def settings_options(*names: str) -> Decorator:
         "compression": option(
             "--compression",
             type=click.Choice([choice.value for choice in Compression]),
-            help="Store quickly, or as little as possible (auto: by how fast the store is).",
+            help=(
+                "fast saves CPU time; small saves space; auto compresses more while uploads are the "
+                "bottleneck (auto)."
+            ),
         ),
     }
 
@@ -404,7 +414,9 @@ def absolute(path: str | Path) -> Path:
     except ValueError as error:
         raise UsageError(what=str(error)) from error
     except FileNotFoundError as error:
-        raise UsageError(what="the current folder does not exist any more; change to another") from error
+        raise UsageError(
+            what="the current folder does not exist any more; change to another folder"
+        ) from error
 
 
 def unexpected(error: Exception) -> InternalError:

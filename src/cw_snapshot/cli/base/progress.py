@@ -37,7 +37,7 @@ def _bar() -> Progress:
 _DESCRIPTIONS = {
     "preflight": "checking the job",
     "collapse": "collapsing small pages into huge pages",
-    "measure": "measuring the link and how fast the job's memory changes",
+    "measure": "measuring the network's speed, and how fast the job's memory changes",
     "ahead": "copying memory while the job runs",
     "pause": "pausing the job",
     "pages": "copying the job's memory",

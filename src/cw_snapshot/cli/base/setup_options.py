@@ -28,7 +28,7 @@ folder_option = click.option(
     default=ETC,
     metavar="DIR",
     callback=lambda _context, _option, path: absolute(path),
-    help=f"The folder of the authority and of what it issues ({ETC}).",
+    help=f"The folder of the certificate authority and of the certificates that it issues ({ETC}).",
 )
 
 
@@ -36,7 +36,12 @@ def host_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the argument and the options that :func:`named_hosts` takes, and --port."""
     for decorate in (
         click.argument("hosts", nargs=-1),
-        click.option("--port", type=PORT, metavar="PORT", help="The agents' port (as issued, or 7431)."),
+        click.option(
+            "--port",
+            type=PORT,
+            metavar="PORT",
+            help="The agents' port (the port given to `cluster issue`, or 7431).",
+        ),
         click.option("--exclude", metavar="HOSTS", help="Leave these nodes out."),
         click.option("--partition", metavar="NAME", help="Slurm's nodes in this partition."),
         click.option("--slurm", is_flag=True, help="All of Slurm's nodes, at their NodeAddr."),

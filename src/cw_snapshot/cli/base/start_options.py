@@ -43,16 +43,18 @@ _OPTIONS = (
     click.option(
         "--lease",
         metavar="DURATION",
-        help="With --nodes: a node that is cut off for this long kills its tree, so that the job can be "
-        "recovered without it.",
+        help=(
+            "With --nodes: a node that is cut off for this long kills its part of the job, so that the "
+            "job can be recovered without that node."
+        ),
     ),
     click.option("--user", help="Run the job as this user."),
     click.option(
         "--pass-env",
         multiple=True,
         metavar="NAME",
-        help="Let the job inherit a variable that may open the store, or all that match: 'AWS_*'. "
-        "May be repeated.",
+        help="Let the job inherit a variable that may hold the repository's credentials. Takes a name, "
+        "or a pattern such as 'AWS_*'. May be repeated.",
     ),
     click.option(
         "--gpu",
@@ -63,14 +65,16 @@ _OPTIONS = (
     click.option(
         "--same-step",
         is_flag=True,
-        help="With --nodes: journal the steps of a data-parallel torch job, so that `recover` loses none. "
+        help="With --nodes: journal the steps of a data-parallel torch job, so that `recover` loses no step. "
         "See docs/guides/same-step.md.",
     ),
     click.option(
         "--hide-gap",
         metavar="LIBRARY,...",
-        help="After a restore, the wall clock of these libraries goes on from the snapshot, and catches up "
-        "slowly. JAX needs `jaxlib`. See docs/guides/programs.md.",
+        help=(
+            "Hide the time between snapshot and restore from these libraries: their wall clock resumes "
+            "at the snapshot's time, and catches up slowly. JAX needs `jaxlib`. See docs/guides/programs.md."
+        ),
     ),
     click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED),
 )
@@ -169,7 +173,7 @@ def _gpu_note(job: str, *, on_nodes: bool) -> str:
     else:
         preload = "libcwnccl.so is preloaded"
     added = map("=".join, for_snapshots(job, 0, caller_environment()).items())
-    return " ".join(["set for snapshots of its GPUs:", *added, f"({preload})"])
+    return " ".join(["set for snapshots of the job's GPUs:", *added, f"({preload})"])
 
 
 def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
@@ -184,13 +188,14 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     """
     if dropped := withheld(caller_environment(), request.pass_env):
         note(
-            f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
-            "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
+            f"note: job {request.job} does not get {', '.join(dropped)}, which may hold the "
+            "repository's credentials. If the job needs these variables, give --pass-env NAME or "
+            "--pass-env 'AWS_*'"
         )
     if odd := slurm_allocation.malformed_variables(caller_environment()):
         note(
-            f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. Policies "
-            "will lack its label or time limit"
+            f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. "
+            "Policies will not know the job's label or time limit"
         )
     if request.gpu:
         note(_gpu_note(request.job, on_nodes=on_nodes))

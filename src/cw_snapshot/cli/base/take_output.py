@@ -46,11 +46,15 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.pinned, f"{size_text(facts.pinned_bytes)} pinned memory, copied"
     yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
     yield parts.carried, f"{size_text(facts.carried_bytes)} of files, copied"
-    yield parts.pages, f"{size_text(facts.read_in_pause_bytes)} of pages, stored to stay within a limit"
+    yield (
+        parts.pages,
+        f"{size_text(facts.read_in_pause_bytes)} of pages, stored in the pause to stay within a "
+        "memory or task limit",
+    )
     place = "pinned arenas" if facts.arena_gpus else "the host"
     yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to {place} and back"
-    yield parts.gpu_fork, "page tables of the driver's copy of it"
-    yield parts.nccl, "to take NCCL down and bring it up, as in earlier takes"
+    yield parts.gpu_fork, "page tables of the driver's copy of GPU memory"
+    yield parts.nccl, "to destroy and recreate NCCL's communicators, as in earlier takes"
     yield parts.reserved, f"a scan of each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
 
 
@@ -69,10 +73,12 @@ def plan_lines(p: Prediction) -> Iterator[str]:
         if seconds >= _LEAST_SHOWN:
             yield f"  {_fine(seconds):>10}  {text}"
     if p.rates.pause_factor != 1:
-        yield f"              {p.rates.pause_factor:.2f} times the model, as earlier pauses of this job were"
+        yield (
+            f"              {p.rates.pause_factor:.2f} times the estimate, to match this job's earlier pauses"
+        )
     yield (
-        f"memory        at most {size_text(p.extra_memory_bytes)} extra if the job rewrites all, and "
-        f"{size_text(p.copied_bytes)} of copies, until it is stored"
+        f"memory        at most {size_text(p.extra_memory_bytes)} extra if the job rewrites all its "
+        f"memory, and {size_text(p.copied_bytes)} of copies, until the snapshot is stored"
     )
     expected = "" if p.stored_bytes is None else f", about {size_text(p.stored_bytes)}"
     yield (
@@ -183,10 +189,10 @@ def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
             "cut": "to reach a common NCCL call",
             "down": "to take NCCL down",
             "locked": "to lock the GPUs",
-            "held": "for their memory to the host",
+            "held": "to copy GPU memory to the host",
             "shadowed": "frozen",
-            "released": "for it to go back",
-            "went": "to bring NCCL up" if "released" in times else "for it to go back",
+            "released": "to copy GPU memory back",
+            "went": "to bring NCCL up" if "released" in times else "to copy GPU memory back",
         }
         marks = [(0.0, ""), *((times[name], part) for name, part in parts.items() if name in times)]
         yield ", ".join(f"{seconds_text(end - begin)} {part}" for (begin, _), (end, part) in pairwise(marks))

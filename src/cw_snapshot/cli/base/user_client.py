@@ -35,7 +35,7 @@ is no failure, since their exit status says the same.
 
 
 class NoAgentError(CwError):
-    """No agent answers at {path}: {why}. Without one, cw-snapshot must run as root.
+    """No agent answers at {path}: {why}. Without an agent, cw-snapshot must run as root.
 
     Fix: use sudo, or ask an administrator to start `cw-snapshot agent --user-socket {path}`.
     """
@@ -45,7 +45,7 @@ class NoAgentError(CwError):
 
 
 class AgentHungUpError(CwError):
-    """The agent closed the connection: it has ended, or can't serve more commands.
+    """The agent closed the connection: the agent has ended, or can't serve more commands.
 
     Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
     """
@@ -80,7 +80,7 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
         except OSError as error:
             raise NoAgentError(path=path, why=error.strerror) from error
         if uid := os.fstat(name).st_uid or credentials(agent)[1]:
-            raise UntrustedPathError(path=path, why=f"uid {uid} listens there, and not root")
+            raise UntrustedPathError(path=path, why=f"the socket's listener has uid {uid}, and is not root")
         with suppress(ConnectionError):  # it has refused us, and may have said why
             for at in range(0, len(data), PACKET):
                 agent.send(REQUEST + data[at : at + PACKET])

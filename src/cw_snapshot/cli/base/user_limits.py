@@ -18,7 +18,10 @@ UNREAD_SECONDS = 600.0
 long enough for a pager.
 """
 WAITING = SlotLimit(
-    "waiting commands of a user", 64, 256, "end a `wait`, `run --wait` or `logs -f`; their jobs run on."
+    "waiting commands of a user",
+    64,
+    256,
+    "end one of your `wait`, `run --wait` or `logs -f` commands; the job keeps running.",
 )
 COMMANDS, ALL_COMMANDS = 16, 128
 """How many commands of one kind (`take`, `stop`, `status` or other) the agent runs at once: for one user, and

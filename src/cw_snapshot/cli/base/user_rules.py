@@ -36,7 +36,7 @@ and with their own rights, not through the agent."""
 class OnlyForRootError(CwError):
     """Only root may use {what}.
 
-    Fix: do without it, or use sudo. docs/guides/users.md lists what the agent does for ordinary users.
+    Fix: leave that out, or use sudo. docs/guides/users.md lists what the agent does for ordinary users.
     """
 
     code = "only-for-root"
@@ -66,7 +66,9 @@ class UserRequest:
                 return request
         except (ValueError, TypeError, AttributeError, RecursionError):
             pass
-        raise UsageError(what="the agent can't read this request; is it of another version?")
+        raise UsageError(
+            what="the agent can't read this request; are the command and the agent of different versions?"
+        )
 
 
 def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> Mapping[str, Any]:

@@ -16,7 +16,10 @@ _LITERAL = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "
 """Escapes for characters that groff would print in a typographic form, which can't be pasted into a shell."""
 
 _FILES = (
-    ("/etc/cw-snapshot/config.yaml", "Settings. CW_SNAPSHOT_* variables override them, and options both."),
+    (
+        "/etc/cw-snapshot/config.yaml",
+        "Settings. CW_SNAPSHOT_* variables override this file, and options override both.",
+    ),
     ("/var/lib/cw-snapshot", "The state directory: jobs, their logs, and records of operations."),
 )
 

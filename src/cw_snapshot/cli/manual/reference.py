@@ -70,7 +70,9 @@ def _commands_page(main: CommandGroup, root: click.Context) -> Iterator[str]:
         for name in section:
             yield from _command(commands[name], settings)
     yield "## Settings"
-    yield "These options override [settings](settings.md). Each command above lists those that it takes."
+    yield (
+        "These options override [settings](settings.md). Each command above lists the options that it takes."
+    )
     yield _table(("option", "meaning"), ((f"`{name}`", text) for name, text in sorted(settings.items())))
 
 
@@ -127,7 +129,10 @@ def _errors_page() -> Iterator[str]:
         "its `code` and `exit_code`. Both are stable, so scripts can rely on them; the texts may change."
     )
     yield "## Exit codes"
-    yield "[Commands](commands.md) says what each means for a command. `wait` passes on a job's own status."
+    yield (
+        "[Commands](commands.md) says what each exit status means for a command. `wait` passes on a "
+        "job's own status."
+    )
     yield _table(("exit code", "meaning"), ((str(int(code)), text) for code, text in EXIT_MEANING.items()))
     yield "## Error codes"
     yield "A word in braces stands for a value."

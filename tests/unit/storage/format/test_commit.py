@@ -109,7 +109,7 @@ def test_newer() -> None:
 
 def test_a_commit_under_another_name_is_refused() -> None:
     """Copied or renamed by hand, a commit would show a snapshot that nobody took."""
-    with pytest.raises(CommitDamagedError, match="it is that of"):
+    with pytest.raises(CommitDamagedError, match="it holds the commit"):
         decode_commit(encode_commit(COMMIT, OWNER), SnapshotRef("other", COMMIT.snapshot), OWNER)
 
 

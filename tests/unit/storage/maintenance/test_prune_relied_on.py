@@ -69,7 +69,7 @@ def test_a_take_that_relies_on_what_is_marked_meanwhile(
     clock.sleep(DAY - HOUR / 2 if late else 0)
     nodes = [NodeManifest("node", ref.digest, ref.size)]
     if late:
-        with pytest.raises(PrunedMeanwhileError, match="given up"):
+        with pytest.raises(PrunedMeanwhileError, match="or is about to"):
             commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
         assert repository.list_snapshots() == []
         return
