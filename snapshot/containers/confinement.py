@@ -3,6 +3,11 @@
 criu gives every thread the rights that are in its images. Ids and capabilities that the new container's
 waiting process (the placeholder) lacks are refused, because the job may rely on them. Restrictions (seccomp
 filters, limits, labels) are tightened in the images to match the placeholder's.
+
+Other uids or gids are accepted if the placeholder has CAP_SETUID or CAP_SETGID. Without CAP_SETGID, the job's
+groups are replaced. Of the bounding set, limits, `oom_score_adj` and `no_new_privs`, the job gets the
+stricter value. The placeholder's seccomp filters are added; its first filter replaces the job's first if both
+have the same length.
 """
 
 from __future__ import annotations
@@ -58,7 +63,7 @@ def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> l
     if lacking := needed["capabilities"] & ~given.permitted:
         lines.append(f"the container lacks the capabilities {lacking:#x} (`capsh --decode` names them)")
     what = "the job has rights that the new container does not give"
-    fix = "start the container with the user and the capabilities of the old one"
+    fix = "start the container with the user and the capabilities of the old container"
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
@@ -67,7 +72,7 @@ def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> li
     if not (lacking := needed["capabilities"] & ~ours.reachable):
         return []
     what = "the job has capabilities that cw-snapshot itself lacks here"
-    fix = "add them to the container or service that runs the agent or this command"
+    fix = "add these capabilities to the container or service that runs the agent or this command"
     return [
         Finding(
             "own-capabilities", Severity.REFUSAL, what, f"{lacking:#x} (`capsh --decode` names them)", fix

@@ -53,11 +53,17 @@ def container_mount_problem(pid: int, description: str) -> tuple[str, str] | Non
     :param description: the words for the container in the message that says it shares the node's root folder.
     """
     if _has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
-        return f"{description}, on the node's root folder", "give it a root folder of its own"
+        return f"{description}, on the node's root folder", "give the container a root folder of its own"
     if not MountNamespace(pid).is_root_of(pid):
-        return "its root folder is a chroot", "use a runtime that calls pivot_root, and no chroot inside"
+        return (
+            "the container's root folder is a chroot",
+            "use a runtime that calls pivot_root, and no chroot inside",
+        )
     if not _has_proc(pid):
-        return "it has no /proc of its pid namespace", "mount one (bubblewrap: --proc /proc)"
+        return (
+            "the container has no /proc of its pid namespace",
+            "mount a /proc in the container (bubblewrap: --proc /proc)",
+        )
     return None
 
 
@@ -116,8 +122,10 @@ def check_volumes(
             fix = "start a container that has this volume, or a copy of it, at the same place"
             yield Finding("volume", Severity.REFUSAL, what, evidence, fix)
         else:
-            what = "the container lacks a volume of the old one; the job has nothing open in it"
-            fix = "if the job reads or writes there later, restore it into a container that has the volume"
+            what = (
+                "the container lacks a volume of the old container; the job has nothing open in that volume"
+            )
+            fix = "if the job uses that volume later, restore the job into a container that has the volume"
             yield Finding(UNUSED_VOLUME_CODE, Severity.WARNING, what, evidence, fix)
 
 
@@ -141,7 +149,10 @@ def why_untrusted(pid: int) -> str | None:
         users, mounts = UserNamespace(pid), MountNamespace(pid)
         return users.why_untrusted() or mounts.why_untrusted()
     except PermissionError:
-        return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
+        return (
+            "cw-snapshot may not read the process's mount namespace (no CAP_SYS_PTRACE, or a security "
+            "module forbids it)"
+        )
 
 
 def untrusted_namespace_finding(pid: int, why: str) -> Finding:
@@ -151,8 +162,8 @@ def untrusted_namespace_finding(pid: int, why: str) -> Finding:
         Severity.REFUSAL,
         "the job runs in a container or sandbox that can't be taken from outside, even with --force",
         f"pid {pid}: {why}",
-        "start it with `cw-snapshot run` inside the container and take it there; "
-        f"that needs {REQUIRED_PRIVILEGES}",
+        "start the job with `cw-snapshot run` inside the container and take it there; that needs "
+        f"{REQUIRED_PRIVILEGES}",
     )
 
 
@@ -168,10 +179,10 @@ def check_own_mounts(pid: int) -> Iterator[Finding]:
         yield Finding(
             "own-mounts",
             Severity.REFUSAL,
-            "the job's root has a mount namespace of its own, whose mounts would be lost",
+            "the job's root process has a mount namespace of its own, whose mounts would be lost",
             f"pid {pid} ({procfs.read_stat(pid).comm})",
-            "start it with `cw-snapshot run`, without `unshare --mount` or a container around it, or run "
-            "cw-snapshot inside of the container",
+            "start the job with `cw-snapshot run`, without `unshare --mount` or a container around it, or "
+            "run cw-snapshot inside of the container",
         )
 
 
@@ -193,7 +204,10 @@ class MountNamespace(Namespace):
             with ExitStack() as opened:
                 return self._difference(opened)
         except OSError as error:
-            return f"its mount namespace can't be examined (needs CAP_SYS_ADMIN, CAP_SYS_CHROOT): {error}"
+            return (
+                "the process's mount namespace can't be examined (needs CAP_SYS_ADMIN, CAP_SYS_CHROOT): "
+                f"{error}"
+            )
 
     def is_root_of(self, pid: int) -> bool:
         """Return whether a process has the namespace's root folder, and so is in no chroot."""
@@ -204,14 +218,18 @@ class MountNamespace(Namespace):
     def _difference(self, opened: ExitStack) -> str | None:
         owner = _close_later(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
         if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
-            return "its mounts belong to another user namespace"
+            return "the process's mounts belong to another user namespace"
         with ThreadPoolExecutor(1) as thread:
             root, table = thread.submit(self._open_inside, opened).result()
         with os.fdopen(table, "rb", closefd=False) as file:
             mounts = parse_mounts(file.read())
         for path in _paths_to_compare(mounts):
             if _identity(f".{path}", root) != _identity(path, None):
-                return "it has another root folder" if path == "/" else f"its {path} is not ours"
+                return (
+                    "the process has another root folder"
+                    if path == "/"
+                    else f"the process sees another {path} than cw-snapshot does"
+                )
         return None
 
     def _open_inside(self, opened: ExitStack) -> tuple[int, int]:

@@ -109,4 +109,4 @@ class UserNamespace(Namespace):
         if self.is_ours:
             return None
         uid = int.from_bytes(fcntl.ioctl(self._fd, _NS_GET_OWNER_UID, bytes(4)), "little")
-        return f"it is in another user namespace, made by uid {uid}"
+        return f"the process is in another user namespace, made by uid {uid}"

@@ -22,8 +22,8 @@ PTRACE_CODE = "container-ptrace"
 `trusted_owners` lifts this refusal.
 """
 _OWN_IDS = (
-    "run it with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: without "
-    "--fakeroot), or in a container without a user namespace"
+    "run the container with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: "
+    "without --fakeroot), or in a container without a user namespace"
 )
 _SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory segment"}
 
@@ -119,7 +119,12 @@ def _check_sysv_ipc(pid: int) -> list[Finding]:
     """
     with in_namespace("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
         tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
-    what = "the container's SysV IPC objects are not saved: a restored job that uses one gets EINVAL"
-    fix = "`ipcs` in the container lists them; if they are the job's, use POSIX semaphores, pipes or /dev/shm"
+    what = (
+        "the container's SysV IPC objects are not saved: a restored job that uses such an object gets EINVAL"
+    )
+    fix = (
+        "`ipcs` in the container lists these objects; if they are the job's, use POSIX semaphores, pipes "
+        "or /dev/shm"
+    )
     lines = [f"{len(rows)} {_SYSV[kind]}(s)" for kind, rows in tables.items() if rows]
     return [Finding("sysv-left", Severity.WARNING, what, line, fix) for line in lines]

@@ -51,9 +51,9 @@ class CriuMissingError(CwError):
 class UnusablePathError(CwError):
     """criu can't load our libraries from {folder}: that path has a space or a colon.
 
-    Fix: install or mount cw-snapshot at a path without them.
+    Fix: install or mount cw-snapshot at a path without spaces and colons.
 
-    ld.so(8) splits its list of preloads there, has no escape for them, and goes on without the library.
+    ld.so(8) splits its list of preloads at these characters, and would go on without the library.
     """
 
     code = "unusable-path"

@@ -114,11 +114,11 @@ def _payloads(data: bytes, path: Path) -> Iterator[bytes]:
     at = _header_size(data, path)
     while at < len(data):
         if at + _U32.size > len(data):
-            raise ImageDamagedError(path=path, why="it ends inside an entry")
+            raise ImageDamagedError(path=path, why="the file ends inside an entry")
         (size,) = _U32.unpack_from(data, at)
         at += _U32.size
         if at + size > len(data):
-            raise ImageDamagedError(path=path, why="it ends inside an entry")
+            raise ImageDamagedError(path=path, why="the file ends inside an entry")
         yield data[at : at + size]
         at += size
 

@@ -153,7 +153,7 @@ def replacing(folder: Path) -> Iterator[Path]:
 
     :raises CriuNotInstalledError: `folder` is unchanged.
     """
-    elsewhere = "set CW_SNAPSHOT_CRIU_BUNDLE to a new folder, for this command and all later ones"
+    elsewhere = "set CW_SNAPSHOT_CRIU_BUNDLE to a new folder, for this command and all later commands"
     folder = folder.resolve()
     try:
         ours = (folder / "packages.txt").is_file() and (folder / "criu").is_file()
@@ -162,14 +162,14 @@ def replacing(folder: Path) -> Iterator[Path]:
         with _workspace(folder) as work:
             yield work / "new"
             if bundled_criu(work / "new") is None:
-                why = f"it does not start from {folder.parent}"
-                raise CriuNotInstalledError(why=why, advice=f"if that is mounted noexec, {elsewhere}")
+                why = f"the unpacked criu does not start from {folder.parent}"
+                raise CriuNotInstalledError(why=why, advice=f"if that folder is mounted noexec, {elsewhere}")
             if folder.exists():
                 folder.rename(work / "old")
             (work / "new").rename(folder)
     except OSError as error:
         why = f"{folder} can't be written: {error.strerror}"
-        raise CriuNotInstalledError(why=why, advice=f"make it writable, or {elsewhere}") from error
+        raise CriuNotInstalledError(why=why, advice=f"make that folder writable, or {elsewhere}") from error
 
 
 def install(source: str, sha256: str | None, folder: Path) -> None:

@@ -33,7 +33,7 @@ def read(folder: Path) -> set[int]:
     except FileNotFoundError:
         return set()
     except ValueError as error:
-        raise ImageDamagedError(path=folder / _IMAGE, why="it is no list of pids") from error
+        raise ImageDamagedError(path=folder / _IMAGE, why="the file is not a list of pids") from error
 
 
 def adopted_by_root(folder: Path) -> list[int]:

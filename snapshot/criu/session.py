@@ -33,7 +33,7 @@ _REAP_SECONDS = 10
 class CriuFailedError(CwError):
     """criu could not {what}.
 
-    Fix: the lines above come from criu; docs/troubleshooting.md lists the common ones. Set
+    Fix: the lines above come from criu; docs/troubleshooting.md explains criu's common messages. Set
     CW_SNAPSHOT_CRIU_LOG_LEVEL=4 to log every step.
     """
 
@@ -44,8 +44,8 @@ class CriuFailedError(CwError):
 class CriuDiedError(CwError):
     """criu ended unexpectedly while trying to {what}.
 
-    Fix: watch the job: its sockets may be left in TCP repair mode, where calls fail with EPERM. If it fails,
-    restore it from its last snapshot.
+    Fix: watch the job: its sockets may be left in TCP repair mode, where calls fail with EPERM. If the job
+    fails, restore it from its last snapshot.
     """
 
     code = "criu-died"

@@ -27,7 +27,7 @@ _POLL = 0.0001
 _CAUSES = {
     "D": " (it waits in the kernel: a disk, a driver or a vfork)",
     "R": " (it gets no CPU, is in a long system call, or somebody sends it SIGCONT)",
-    "S": " (it sleeps: somebody sends it SIGCONT, or has frozen a cgroup that we can't see)",
+    "S": " (it sleeps: somebody sends it SIGCONT, or has frozen a cgroup that cw-snapshot can't see)",
 }
 """For error messages: the likely reasons why a thread has not stopped after SIGSTOP, by its state letter in
 /proc.
@@ -52,7 +52,8 @@ class TreeGoneError(CwError):
 class StopTimeoutError(CwError):
     """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was resumed at once.
 
-    Fix: remove the cause that is named for each thread; `ps -L -o tid,stat,wchan PID` shows where it waits.
+    Fix: remove the cause that is named for each thread; `ps -L -o tid,stat,wchan PID` shows where each thread
+    waits.
     """
 
     code = "stop-timeout"

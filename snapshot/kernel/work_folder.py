@@ -36,7 +36,7 @@ to undo. If the file is missing, the operation has ended.
 
 
 class UnsafeTmpfsError(CwError):
-    """Other users could replace our work folders: {why}.
+    """Other users could replace cw-snapshot's work folders: {why}.
 
     Fix: `chown root /dev/shm && chmod 1777 /dev/shm`.
     """

@@ -53,24 +53,25 @@ finding code `database`.
 _WARNINGS = {
     NOT_RESTORABLE: (
         "a restore of this snapshot would be refused, even on this machine",
-        "put the file back as it was, or take again when nothing else changes it",
+        "put the file back as it was, or take again when no other process changes the file",
     ),
     "volatile-files": (
-        "the snapshot lacks files in /tmp, /run or /dev/shm, which no other node has and a reboot removes",
+        "the snapshot lacks files in /tmp, /run or /dev/shm. No other node has these files, and a reboot "
+        "removes them",
         "if the job needs them, keep them on a shared file system or copy them before a restore",
     ),
     "own-inputs": (
-        "the job reads a checkpoint, or a file that it has made or fetched, that the snapshot lacks: a "
-        "restore needs it at this path",
-        "a take stores 512 MiB of such files. If the job will delete it, use smaller shards, or load the "
-        "checkpoint without mmap",
+        "the snapshot lacks a checkpoint or another file that the job has made or fetched and still reads: "
+        "a restore needs the file at this path",
+        "a take stores 512 MiB of such files. If the job will delete the file, use smaller shards, or load "
+        "the checkpoint without mmap",
     ),
     "database": (
         "the job has a database open: a restore is refused once the database has changed",
         "take it with --stop",
     ),
     _IDLE_SQLITE: (
-        "the job has a SQLite database open: once that has changed, a restore needs `--files keep`",
+        "the job has a SQLite database open: once the database has changed, a restore needs `--files keep`",
         "if the job must not repeat transactions, take it with --stop",
     ),
     "written-in-place": (
@@ -79,12 +80,12 @@ _WARNINGS = {
         "raise `take --carry-size` (setting `carry_size`) above the size of such files, or take with --stop",
     ),
     "large-output": (
-        "the job is writing a file that is too large to copy: a restore needs it at this path",
-        "if the job will move or replace it, raise `take --carry-size` (setting `carry_size`)",
+        "the job is writing a file that is too large to copy: a restore needs the file at this path",
+        "if the job will move or replace the file, raise `take --carry-size` (setting `carry_size`)",
     ),
     "half-written": (
-        "the job is in the middle of a save that the snapshot can't copy: a restore may be refused once the "
-        "job has finished it",
+        "the job is in the middle of a save that the snapshot can't copy: a restore may be refused once "
+        "the job has finished that save",
         "keep an older snapshot too; for a single file, raise `take --carry-size` (setting `carry_size`)",
     ),
 }
@@ -184,9 +185,9 @@ def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
     file, or is "".
     """
     if record.digest and not record.sampled:
-        return "; appending to it does no harm"
+        return "; appending to the file does no harm"
     if not record.mtime_is_reliable or now.mtime_ns != record.mtime_ns:
-        return "; it is being written, so only `restore --files keep` would accept it"
+        return "; the file is being written, so only `restore --files keep` would accept it"
     return ""
 
 

@@ -39,8 +39,8 @@ class CheckHistory:
 
 def not_checked(why: str) -> Finding:
     """Return the warning that a check has failed, which must not look like a check that has passed."""
-    what = "it could not be checked whether the job can be taken"
-    return Finding(NOT_CHECKED, Severity.WARNING, what, why, "run `cw-snapshot take --plan` on it")
+    what = "cw-snapshot could not check whether the job can be taken"
+    return Finding(NOT_CHECKED, Severity.WARNING, what, why, "run `cw-snapshot take --plan` on the job")
 
 
 def after_check(before: CheckHistory, found: Iterable[Finding]) -> CheckHistory:

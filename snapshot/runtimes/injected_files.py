@@ -5,6 +5,9 @@ They are specific to the node and the run, and the next container gets its own, 
 they are not volumes of the job, and no snapshot stores them. We can recognize them only by their paths: an
 OCI bundle does not say who asked for a mount, nor an overlay who wrote a file. The patterns cover NVIDIA's
 container toolkit and device plugin, and enroot's hooks for Slurm.
+
+A restore ignores such files in older snapshots. ld.so.cache counts as the job's if it is a minute apart from
+the hooks' other files, or newer than a library or ld.so.conf that the job has written.
 """
 
 from __future__ import annotations

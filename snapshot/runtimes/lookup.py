@@ -35,7 +35,7 @@ class NoSuchContainerError(CwError):
 class AmbiguousContainerError(CwError):
     """Several containers match {name}.
 
-    Fix: name one by its id, or as NAMESPACE/POD/CONTAINER.
+    Fix: name one container by its id, or as NAMESPACE/POD/CONTAINER.
     """
 
     code = "ambiguous-container"
@@ -64,9 +64,10 @@ class NoJobInContainerError(CwError):
 
 
 class ExecSessionsError(CwError):
-    """Processes were started in {container} with `exec`. A snapshot of its command would leave them out.
+    """Processes were started in {container} with `exec`. A snapshot of its command would leave these
+    processes out.
 
-    Fix: let them exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
+    Fix: let these processes exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
     """
 
     code = "exec-sessions"
@@ -194,7 +195,10 @@ def _refuse_unclaimed_pod(found: Container) -> Container:
     with cgroups.node_cgroup_view():
         ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)
     if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
-        raise UnknownContainerError(pid=found.init, why="it is in a pod that no known runtime claims")
+        raise UnknownContainerError(
+            pid=found.init,
+            why="the process is in a pod of a container runtime that cw-snapshot does not know",
+        )
     return found
 
 

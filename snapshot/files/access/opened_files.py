@@ -190,7 +190,7 @@ class OpenedFiles:
 
     def _check_opened(self, file_id: int, path: str, link: Path, now: os.stat_result) -> None:
         if (opened := os.readlink(link)) != path:
-            raise _refusal(path, f"it led to {opened} during the restore")
+            raise _refusal(path, f"the path led to {opened} during the restore")
         self._check_owner(file_id, now)
         if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
             if why := self._why_not_inside(path, now):
@@ -206,8 +206,8 @@ class OpenedFiles:
                 (lstat_path if stat.S_ISLNK(opened.st_mode) else stat_path)(path, self._root), opened
             )
         except OSError as error:
-            return f"it can't be opened: {error.strerror}"
-        return "" if same else "it led to another file during the restore"
+            return f"the file can't be opened: {error.strerror}"
+        return "" if same else "the path led to another file during the restore"
 
     def _check_access(
         self, held: Mapping[tuple[int, int, int, int, bool], Path], watching: Mapping[int, str]
@@ -224,11 +224,11 @@ class OpenedFiles:
                 if file_id in self._exposed and (file_id, device, inode) not in self._reached:
                     with self._access.hold(path, os.F_OK) as named:
                         if not os.path.samestat(named.stat, os.fstat(fd)):
-                            raise _refusal(path, "it led to another file during the restore")
+                            raise _refusal(path, "the path led to another file during the restore")
             except DeniedError as denied:
                 raise _refusal(path, denied) from denied
             except OSError as error:
-                raise _refusal(path, f"it can't be opened: {error.strerror}") from error
+                raise _refusal(path, f"the file can't be opened: {error.strerror}") from error
             finally:
                 os.close(fd)
         for file_id, fdinfo in watching.items():

@@ -40,7 +40,8 @@ _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 class CriuStayedRootError(CwError):
     """criu made the job's sockets and deleted files as root, not as their owner. Nothing of the job runs.
 
-    Fix: use the criu of cw-snapshot's bundle (`cw-snapshot setup-criu`); a static one ignores our libraries.
+    Fix: use the criu of cw-snapshot's bundle (`cw-snapshot setup-criu`); a statically linked criu ignores our
+    libraries.
     """
 
     code = "criu-stayed-root"

@@ -42,6 +42,6 @@ def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]
             except OSError:
                 same = False
             if not same:
-                yield f"{path}: it led to another file during the restore"
+                yield f"{path}: the path led to another file during the restore"
     finally:
         os.close(ours)

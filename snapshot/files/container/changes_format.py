@@ -25,7 +25,7 @@ SET_ID = stat.S_ISUID | stat.S_ISGID
 class ChangesUnreadableError(CwError):
     """The snapshot's list of the container's files can't be used: {why}. Nothing was started.
 
-    Fix: restore it with the version of cw-snapshot that took it, or restore another snapshot.
+    Fix: restore the snapshot with the version of cw-snapshot that took it, or restore another snapshot.
     """
 
     code = "changes-unreadable"
@@ -98,7 +98,7 @@ class ChangesSummary:
         """
         match metadata[KEY]:
             case {"version": version} if version != _VERSION:
-                raise ChangesUnreadableError(why=f"it has version {str(version)[:20]}, not {_VERSION}")
+                raise ChangesUnreadableError(why=f"the list has version {str(version)[:20]}, not {_VERSION}")
             case {
                 "areas": [*areas],
                 "held": [*held],

@@ -83,13 +83,22 @@ class RestoredChanges:
         """Check that the files which the old container had written can be restored into this one, and return
         warnings. Nothing is changed.
         """
-        why = "it was writable and the container's own, and here it is read-only, shared or not mounted"
+        why = (
+            "this mount was writable and private to the old container, and here it is read-only, shared or "
+            "not mounted"
+        )
         areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions stored it
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
         if self._read_mark(_BEGUN):
-            what = "a failed restore has left files in this container: this one must replace them all"
+            what = (
+                "a failed restore has left files in this container: this restore must replace all of these "
+                "files"
+            )
         elif self._is_used() and self._policy is not FilePolicy.REWIND:
-            what = "a job has run in this container: if it changed the snapshot's files, use `--files rewind`"
+            what = (
+                "a job has run in this container: if that job changed the snapshot's files, use `--files "
+                "rewind`"
+            )
         else:
             return []
         return [
@@ -109,7 +118,9 @@ class RestoredChanges:
         ):
             entries = decode(text.read(), summary.areas, os.fstat(data.fileno()).st_size)
             if len(entries) != summary.entries or not self.held <= entries.keys():
-                raise ChangesUnreadableError(why="it does not match its summary")
+                raise ChangesUnreadableError(
+                    why="the list does not match its summary in the snapshot's metadata"
+                )
             for path in written_by_hooks(entries, self.held):
                 del entries[path]
             entries, present = self._outside_mounts(entries), self._existing_changes()
@@ -199,7 +210,12 @@ class RestoredChanges:
             for path in hidden
             if entries[path].type not in (*FOLDERS, ChangeType.DELETED)
         }
-        _refuse([f"{point}: the snapshot has files there, and here it is a mount" for point in lost])
+        _refuse(
+            [
+                f"{point}: the snapshot has files in this folder, but the new container mounts over it"
+                for point in lost
+            ]
+        )
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
     def _existing_changes(self) -> dict[str, WalkedEntry]:
@@ -251,7 +267,7 @@ class RestoredChanges:
         both = (path for path in entries if path in present and innermost(path, self._areas.points) == "/")
         later = [path for path in both if is_lost(present[path], entries[path])]
         if self._policy is not FilePolicy.REWIND:
-            how = "`--files rewind` puts the snapshot's copy there and saves this one beside it"
+            how = "`--files rewind` puts the snapshot's copy back and saves the changed file beside it"
             _refuse([f"{path}: it has changed since the snapshot; {how}" for path in later])
         return later
 

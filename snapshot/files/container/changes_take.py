@@ -273,7 +273,7 @@ class _ChangeScan:
         if self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE):
             copy.content = FileContents.read(file, now.st_size, spend=self._charge)
             if _version(os.fstat(fd)) != _version(now):
-                copy.loss = "a process outside the job changed it while it was copied"
+                copy.loss = "a process outside the job changed the file while the take copied it"
         else:
             self._charge(min(now.st_size, 512 * now.st_blocks))
         copy.cost = self.spent - before
@@ -288,7 +288,7 @@ class _ChangeScan:
         lines += (f"{path}: a device is left out" for path in self.devices)
         what, fix = (
             "a file of the container won't come back exactly",
-            "if the job needs it, put it into the image",
+            "if the job needs the file, put it into the image",
         )
         return [
             Finding("container-file-inexact", Severity.WARNING, what, line, fix)
@@ -356,8 +356,11 @@ class TakenChanges:
         """Return findings about files that the container has written and that a snapshot can't store, or that
         would lengthen the pause. The files are listed, but not read.
         """
-        what = "closed files in an emptyDir, or in a root folder that is no runtime's overlay, are not stored"
-        fix = "if the job needs them, the new container must have them before the restore"
+        what = (
+            "closed files in an emptyDir, or in a root folder that is not a container runtime's overlay, "
+            "are not stored"
+        )
+        fix = "if the job needs these files, the new container must have them before the restore"
         found = [
             Finding("container-files-left", Severity.WARNING, what, p, fix) for p in self._areas.left_out
         ]

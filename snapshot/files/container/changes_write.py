@@ -145,7 +145,7 @@ class ChangeWriter:
 
 def _require_same_file(ours: bool) -> None:
     if not ours:
-        raise OSError(errno.ESTALE, "it was replaced while it was being created")
+        raise OSError(errno.ESTALE, "the file was replaced while it was being created")
 
 
 def _fill(fd: int, entry: ChangeEntry, data: int) -> None:

@@ -84,7 +84,7 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
                 and sum(sizes.values()) <= MAX_BUILD_BYTES
             ):
                 return StoredBuild(folder, name, sizes)
-        raise ChangesUnreadableError(why="its list of our libraries is malformed")
+        raise ChangesUnreadableError(why="the snapshot's list of cw-snapshot's libraries is malformed")
 
     listed = metadata.get(KEY, [])
     return [parse(one) for one in (listed if isinstance(listed, list) else [None])]
@@ -171,7 +171,9 @@ class RestoredStandbyLibraries:
                     name: _fetch(write_stored, build.stream(name), size) for name, size in build.sizes.items()
                 }
                 if not builds.claim(build.name, pid, owner, files):
-                    raise ChangesUnreadableError(why=f"its libraries are not those of build {build.name}")
+                    raise ChangesUnreadableError(
+                        why=f"the libraries in the snapshot do not match build {build.name}"
+                    )
         return dict.fromkeys(self.supplied, ImageEdit(any_size=True))  # a copy may have had another mode
 
 

@@ -110,16 +110,18 @@ def _check(one: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
     comparison = compare(one["names"], existing, now)
     if comparison is NameComparison.UNPROVEN:
         what = (
-            "the job is listing a folder that has more entries now; unless they are new, it reads them twice"
+            "the job is listing a folder that has more entries now; unless these entries are new, the job "
+            "reads them twice"
         )
         fix = "if this is a copy of the folder, check what the job reads"
         yield Finding(CODE, Severity.WARNING, what, one["path"], fix)
     elif comparison is NameComparison.WRONG:
         what = (
-            "the job is listing a folder whose order differs here; it repeats some entries and skips others"
+            "the job is listing a folder whose order differs here; the job repeats some entries and skips "
+            "others"
         )
         fix = (
-            "use a node with the same file system, or accept that with `restore --files keep`. "
-            "A job that lists the folder at once, as with os.listdir(), can go anywhere"
+            "use a node with the same file system, or accept that with `restore --files keep`. A job that "
+            "lists the folder at once, as with os.listdir(), can be restored on any node"
         )
         yield Finding(CODE, Severity.WARNING if keep else Severity.REFUSAL, what, one["path"], fix)

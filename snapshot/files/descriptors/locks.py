@@ -4,6 +4,9 @@ process holds them now.
 Without that check a restore would hang or fail: criu waits for ever for a flock or POSIX lock, and fails on
 an OFD lock or a lease (criu/file-lock.c). We ask the file system rather than /proc/locks, which shows neither
 other nodes nor other pid namespaces.
+
+Testing a flock or a lease takes it for an instant. Locks on FIFOs and devices are not tested. If another
+process takes a lock after the last test, the restore ends at its deadline.
 """
 
 from __future__ import annotations
@@ -87,9 +90,13 @@ def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
                 refused.add(lock.path)
                 others = holders.of_file(lock.path, file.stat)
                 others = (one for one in others if lock.conflicts(procfs.fdinfo(one.pid, one.fd)))
-                who = holders.describe_first(others, "a process on another node, or one that we can't see")
+                who = holders.describe_first(
+                    others, "a process on another node, or a process that cw-snapshot can't see"
+                )
                 yield _refusal(
-                    "somebody else has a file that the job had locked", f"{lock.path} ({lock.kind})", who
+                    "another process has locked a file that the job had locked",
+                    f"{lock.path} ({lock.kind})",
+                    who,
                 )
 
 
@@ -105,7 +112,9 @@ def lease_findings(records: Iterable[FileRecord], root: Root) -> Iterator[Findin
             for one in holders.of_file(record.path, file) if file.st_ino in inodes else ():
                 held = {line[:2] for line in _LINE.findall(procfs.fdinfo(one.pid, one.fd))}
                 if ("LEASE", "WRITE") in held or (("LEASE", "READ") in held and record.writable):
-                    yield _refusal("somebody else has a lease on a file of the job", record.path, f"by {one}")
+                    yield _refusal(
+                        "another process has a lease on a file of the job", record.path, f"by {one}"
+                    )
 
 
 def _refusal(what: str, file: str, who: str) -> Finding:

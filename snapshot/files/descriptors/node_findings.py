@@ -60,7 +60,7 @@ def _difference(path: str, mode: int, root: Root) -> str:
         now = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
     except OSError as error:
         return str(error.strerror)
-    return "" if now == mode else f"it is {stat.filemode(now)}, and was {stat.filemode(mode)}"
+    return "" if now == mode else f"its mode is {stat.filemode(now)}, and was {stat.filemode(mode)}"
 
 
 def _why_not_writable(path: Path, root: Root) -> str:
@@ -94,7 +94,7 @@ def _check_abstract_name(typed: str) -> Iterator[Finding]:
                 "socket-name-in-use",
                 "the abstract name of a unix socket of the job is in use here",
                 f"{os.fsdecode(text)}, {holders.describe_first(holders.find(sockets.__contains__))}",
-                f"kill the process that holds it, {_ELSEWHERE}",
+                f"kill the process that holds the name, {_ELSEWHERE}",
             )
 
 

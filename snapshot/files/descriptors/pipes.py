@@ -19,8 +19,8 @@ _BOTH = stat.S_IRUSR | stat.S_IWUSR
 _FIFO = Finding(
     "fifo-outside",
     Severity.WARNING,
-    "a process outside the job has the other end of a FIFO; without one, a restored job reads end-of-file "
-    "or gets SIGPIPE",
+    "a process outside the job has the other end of a FIFO; without such a process, a restored job reads "
+    "end-of-file or gets SIGPIPE",
     fix="start that process again before a restore",
 )
 

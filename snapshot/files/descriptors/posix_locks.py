@@ -78,7 +78,8 @@ def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) ->
             asked = FLOCK.pack(lock.type, os.SEEK_SET, lock.start, lock.len, 0)
             if sve_bits():
                 notes.append(
-                    f"the job has lost its POSIX lock on {path}: taking it would destroy SVE registers"
+                    f"the job has lost its POSIX lock on {path}: acquiring the lock again would destroy the "
+                    "job's SVE registers"
                 )
             elif why := injected_calls.run(
                 [injected_calls.InjectedCall(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit

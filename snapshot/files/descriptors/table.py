@@ -2,6 +2,7 @@
 
 The rows follow criu 4.1 and 4.2: dump_one_file and dump_chrdev in criu/files.c, dump_socket in
 criu/sockets.c, and handle_vma in criu/proc_parse.c. Whatever fits no row is :data:`UNKNOWN`, and is refused.
+/proc does not show F_SETOWN, so that row is found only in criu's images, after the pause.
 """
 
 from __future__ import annotations
@@ -44,7 +45,12 @@ def _row(name: str, need: str = "nothing", *checks: str) -> DescriptorType:
 
 
 def _refused(
-    code: str, name: str, what: str, fix: str = "close it before the take", *, forcible: bool = False
+    code: str,
+    name: str,
+    what: str,
+    fix: str = "close the descriptor before the take",
+    *,
+    forcible: bool = False,
 ) -> DescriptorType:
     TABLE.append(
         DescriptorType(name, refusal=Finding(code, Severity.REFUSAL, what, fix=fix), forcible=forcible)
@@ -134,8 +140,8 @@ AIO = _refused(
     "Linux AIO ring",
     "the job uses Linux AIO: the pause ends io_getevents early, and requests in flight never complete after "
     "a restore",
-    "turn it off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use `--force` "
-    "when you know that no request is in flight",
+    "turn Linux AIO off (DeepSpeed: offload to `cpu`, not `nvme`; MySQL: innodb_use_native_aio=0), or use "
+    "`--force` when you know that no request is in flight",
     forcible=True,
 )
 NVIDIA = _refused(
@@ -162,7 +168,7 @@ BPF = _refused("bpf", "BPF map, program or link", "a BPF object belongs to this 
 UPROBES = _refused(
     "uprobes",
     "uprobes page",
-    "a tracer has put a uprobe into the job, and criu can't dump the page that this leaves",
+    "a tracer has put a uprobe into the job, and criu can't dump the page that the uprobe leaves in the job",
     "stop the tracer or eBPF profiler, and start the job again",
 )
 QUEUE = _refused("message-queue", "POSIX message queue", "criu can't dump a POSIX message queue's messages")
@@ -186,7 +192,7 @@ OTHER_PIDFD = _refused(
 OTHER_NAMESPACE = _refused(
     "namespace-file",
     "any other namespace",
-    "the job holds a namespace that it is not in, which can't be restored",
+    "the job has a descriptor of a namespace that the job is not in; that descriptor can't be restored",
 )
 OTHER_OWNER = _refused(
     "not-restorable",

@@ -100,8 +100,11 @@ class LibraryCopies:
             return FileAction.REFUSE, why
         nearest = next(folder for folder in self._folder.parents if folder.exists())
         if os.statvfs(nearest).f_flag & os.ST_NOEXEC:
-            fix = "mount it with exec, or choose another state directory"
-            return FileAction.REFUSE, f"the job needs its old copy, but {nearest} is mounted noexec: {fix}"
+            fix = "mount that file system with exec, or choose another state directory"
+            return (
+                FileAction.REFUSE,
+                f"the job needs the snapshot's copy of this library, but {nearest} is mounted noexec: {fix}",
+            )
         return FileAction.OLD_COPY, why
 
     def write_copies(
@@ -140,6 +143,7 @@ def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
     """
     paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
     what = (
-        "until it is restarted, the job runs on the snapshot's copies of these, without this node's updates"
+        "until it is restarted, the job runs on the snapshot's copies of these files, without this node's "
+        "updates"
     )
     return [f"{what}: {', '.join(paths)}"] if paths else []

@@ -2,6 +2,8 @@
 
 A library's path alone decides whether it counts as part of the operating system. Asking dpkg or rpm takes up
 to seconds, and they don't know the files that install scripts generate, such as locale-archive.
+
+A take reads the chosen libraries after the pause. A migration sends them before the pause.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ _MAX_FILES = 512
 it is stored.
 """
 
-DRIVER_FIX = "it is part of the GPU driver or of rdma-core: use a node that has the job's version"
+DRIVER_FIX = "the library is part of the GPU driver or of rdma-core: use a node that has the job's version"
 """What to do about such a library that is missing or different. A copy would not fit the node's kernel."""
 
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")

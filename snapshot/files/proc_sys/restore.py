@@ -41,12 +41,12 @@ CODE = "kernel-file"
 _REFUSALS = {
     KernelFileAction.REFUSE: (
         CODE,
-        "the job holds a file of /proc or /sys that can't be opened for it on this node",
-        "restore it on a node, and in a control group, where its owner can open this file",
+        "the job holds a file of /proc or /sys that can't be opened again on this node",
+        "restore the job on a node, and in a control group, where the job's owner can open this file",
     ),
     KernelFileAction.CONSENT: (
         "needs-trust",
-        "the job holds a file of /proc or /sys that only root could open for it",
+        "the job holds a file of /proc or /sys that only root could open again",
         "have root use `restore --trust`",
     ),
 }
@@ -62,10 +62,11 @@ _NO_TASK = "/proc/0"
 
 
 class KernelFileNotOpenedError(CwError):
-    """Process {pid} of the restored job could not open a file of /proc or /sys again; nothing of it runs.
+    """Process {pid} of the restored job could not open a file of /proc or /sys again; nothing of the job
+    runs.
 
-    Fix: give the job's user access to that file on this node. If root had opened it for the job, use
-    `restore --trust`.
+    Fix: give the job's user access to that file on this node. If root had opened it for the job, use `restore
+    --trust`.
     """
 
     code = "kernel-file-not-opened"
@@ -136,8 +137,8 @@ class RestoredKernelFiles:
                 self._defer(reg, decision, found)
         _store(folder, found)
         notes += [
-            f"this control group has no {d.path}: the job's descriptor of it reads {d.text.strip()!r}, and "
-            "won't follow later changes"
+            f"this control group has no {d.path}: the job's descriptor of that file reads "
+            f"{d.text.strip()!r}, and won't follow later changes"
             for d in decisions
             if d.act is KernelFileAction.CONSTANT and not d.held.watch
         ]

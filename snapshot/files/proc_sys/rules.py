@@ -25,7 +25,9 @@ _CLASS_DEVICE = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|d
 """Matches the devices that programs know by their name in /sys/class. Their path below /sys/devices differs
 between nodes.
 """
-_NOT_DUMPABLE = "its process has stopped being dumpable, so the job could not open it again"
+_NOT_DUMPABLE = (
+    "the process that the file describes has stopped being dumpable, so the job could not open the file again"
+)
 
 
 class KernelFileAction(Enum):
@@ -90,7 +92,7 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
         provided that its path is the same as at the snapshot.
     """
     if os.path.normpath(held.path) != held.path:
-        return KernelFileDecision(held, KernelFileAction.REFUSE, text="its path is not normalized")
+        return KernelFileDecision(held, KernelFileAction.REFUSE, text="the file's path is not normalized")
     if held.kind is KernelFileKind.ENDED:
         return KernelFileDecision(held, KernelFileAction.END)
     task = TASK_PATH.fullmatch(held.path)
@@ -106,7 +108,9 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
             if not (node.privileged or trust) and path == held.path:
                 return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
             if not trust:
-                return KernelFileDecision(held, KernelFileAction.REFUSE, text=f"it is {path} here, and {why}")
+                return KernelFileDecision(
+                    held, KernelFileAction.REFUSE, text=f"the file is {path} on this node, and {why}"
+                )
     return _decide_opener(held, path, name if task else None, as_root=node.privileged or trust)
 
 
@@ -127,7 +131,9 @@ def _decide_opener(
             return KernelFileDecision(held, KernelFileAction.REFUSE, text=_NOT_DUMPABLE)
         if held.pinned:
             return KernelFileDecision(
-                held, KernelFileAction.REFUSE, text="a thread's file can only come back as a plain descriptor"
+                held,
+                KernelFileAction.REFUSE,
+                text="a thread's file in /proc can only be restored as a plain descriptor",
             )
         return KernelFileDecision(held, KernelFileAction.REOPEN, path)
     if as_root or held.watch or (plain and not held.writes):
@@ -138,7 +144,7 @@ def _decide_opener(
         return KernelFileDecision(
             held,
             KernelFileAction.CONSENT,
-            text="it is mapped or polled, and would be opened with root's rights",
+            text="the file is mapped or polled, and would be opened with root's rights",
         )
     return KernelFileDecision(held, KernelFileAction.REOPEN, path)
 
@@ -158,7 +164,9 @@ def _decide_missing(held: KernelFile, node: KernelView, places: list[str]) -> Ke
         text := cgroup_files.limit_text(held.group, node.groups, node.read)
     ):
         return KernelFileDecision(held, KernelFileAction.CONSTANT, held.group.name, text)
-    where = f"there is no {places[0]}" if places else f"cgroup v{held.group.version} is not mounted for it"
+    where = (
+        f"there is no {places[0]}" if places else f"cgroup v{held.group.version} is not mounted for the job"
+    )
     return KernelFileDecision(
-        held, KernelFileAction.REFUSE, text=f"it is a file of the job's control group, and {where}"
+        held, KernelFileAction.REFUSE, text=f"the file belongs to the job's control group, and {where}"
     )

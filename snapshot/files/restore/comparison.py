@@ -66,7 +66,7 @@ def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
             False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record.path, root)
         )
     except OSError as error:
-        return CurrentFile(False, obstacle=f"it can't be opened: {error.strerror}")
+        return CurrentFile(False, obstacle=f"the file can't be opened: {error.strerror}")
 
 
 def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
@@ -95,9 +95,12 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
         return ""  # root's public copy: no user has forged it, and none gains access
     fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
     if now.st_uid != record.uid and not fresh_log:
-        return f"it belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
+        return f"the file belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
     if record.writable and now.st_uid == 0 and now.st_ino != record.ino and now.st_nlink > 1:
-        return "it is now a hard link to another file of root's; if that is right, replace it with a copy"
+        return (
+            "the file is now a hard link to another file of root's; if that is intended, replace the link "
+            "with a copy"
+        )
     return ""
 
 
@@ -204,7 +207,7 @@ def _with_other_users(path: str, now: CurrentFile, kind: FileKind, root: Root) -
         return replace(now, in_use=locked_files.is_locked(path, root))
     replaced = kind is FileKind.DATABASE and not now.exists and databases.is_manifest(path)
     if replaced and _exists(Path(path).with_name("CURRENT"), root):
-        why = "it is gone; its database has been opened since, and no longer fits the job's memory"
+        why = "the file is gone; its database has been opened since, and no longer fits the job's memory"
         return replace(now, obstacle=f"{why}: restart the job")
     return now
 
@@ -232,14 +235,22 @@ def _decide_one(
 def _in_container(decision: FileDecision, now: CurrentFile) -> FileDecision:
     record = decision.record
     if record.path in _RUNTIME_FILES and not record.writable and stat.S_ISREG(now.mode):
-        return FileDecision(record, FileAction.APPEND, "every container has its own")
+        return FileDecision(record, FileAction.APPEND, "every container has its own version of this file")
     if record.is_own_binary and decision.creates:  # nothing of a container goes into the state directory
-        return FileDecision(record, FileAction.REFUSE, "it is missing in this container, or is another build")
+        return FileDecision(
+            record, FileAction.REFUSE, "the file is missing in this container, or is another build"
+        )
     if decision.act is FileAction.REFUSE and Path(record.path).name in STORED_LIBRARIES:
-        fix = "the standby folder needs it from the node that ran the job, see docs/guides/upgrading.md"
+        fix = (
+            "the folder of cw-standby needs this library from the node that ran the job, see "
+            "docs/guides/upgrading.md"
+        )
         return replace(decision, why=f"{decision.why}; {fix}")
     if decision.act is FileAction.REFUSE and is_driver_file(record.path):
-        fix = "the runtime mounts it from the node: give the container GPUs, on a node with the job's driver"
+        fix = (
+            "the runtime mounts this file from the node: give the container GPUs, on a node with the job's "
+            "driver"
+        )
         return replace(decision, why=f"{decision.why}; {fix}")
     return decision
 

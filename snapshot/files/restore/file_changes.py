@@ -205,7 +205,7 @@ def _copy(file: PathHandle, start: int, end: int, target: int) -> None:
     with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
         while start < end:
             if not (count := os.sendfile(target, source.fileno(), start, end - start)):
-                raise OSError(errno.EIO, "it shrank while it was copied", os.readlink(file.path))
+                raise OSError(errno.EIO, "the file shrank while it was copied", os.readlink(file.path))
             start += count
 
 

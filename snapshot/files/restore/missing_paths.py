@@ -47,9 +47,9 @@ def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tupl
             return FileAction.CREATE, f"it is gone{_lost_entries_text(place)}"
         return FileAction.REFUSE, f"the {kind} does not exist{_lost_entries_text(place)}"
     if not is_right(mode):
-        return FileAction.REFUSE, f"it is not a {kind} now"
+        return FileAction.REFUSE, f"the path is not a {kind} now"
     if busy:
-        return FileAction.REFUSE, "a process outside this job listens there; kill it"
+        return FileAction.REFUSE, "a process outside this job listens there; kill that process"
     return FileAction.USE, ""
 
 
@@ -73,12 +73,12 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
             if place.mode and now.st_uid not in (0, place.uid, owner):
                 act, why = (
                     FileAction.REFUSE,
-                    f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}",
+                    f"the path belongs to uid {now.st_uid}, and belonged to uid {place.uid}",
                 )
         except FileNotFoundError:
             act, why = decide(place, None)
         except OSError as error:
-            act, why = FileAction.REFUSE, f"it can't be opened: {error.strerror}"
+            act, why = FileAction.REFUSE, f"the path can't be opened: {error.strerror}"
         decisions.append(FileDecision(_as_file(place), act, why))
     return decisions
 
@@ -156,7 +156,7 @@ def _create_one(place: RequiredPath, parent: int, name: str) -> None:
     try:
         now = os.fstat(made)
         if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
-            raise OSError(errno.ESTALE, "it was replaced while it was being created", place.path)
+            raise OSError(errno.ESTALE, "the path was replaced while it was being created", place.path)
         set_owner_and_mode(made, place.uid, place.gid, place.mode or 0o700)
     finally:
         os.close(made)

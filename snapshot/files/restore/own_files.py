@@ -35,7 +35,7 @@ def closed(metadata: Mapping[str, Any], root: Root) -> list[FileDecision]:
     records = map(FileRecord.from_json, metadata.get(closed_files.KEY, ()))
     missing = (one for one in records if is_volatile(one.path) and _is_missing(one.path, root))
     return [
-        FileDecision(record, FileAction.REFUSE, "its folder does not exist")
+        FileDecision(record, FileAction.REFUSE, "the file's folder does not exist")
         if _is_missing(PurePosixPath(record.path).parent, root)
         else FileDecision(record, FileAction.CREATE, _GONE)
         for record in missing
@@ -48,7 +48,13 @@ def left_out(decision: FileDecision) -> Finding:
     """
     what = "a temporary file that the job had closed can't be recreated"
     evidence = f"{decision.record.path}: {decision.why.partition(';')[0]}"
-    return Finding("volatile-files", Severity.WARNING, what, evidence, "make its folder, for the job's user")
+    return Finding(
+        "volatile-files",
+        Severity.WARNING,
+        what,
+        evidence,
+        "create the file's folder, and let the job's user write to it",
+    )
 
 
 def with_input_folders(

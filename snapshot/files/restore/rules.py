@@ -76,7 +76,9 @@ class FileAction(Enum):
 
 
 _TEMPORARY_KINDS = (FileKind.TEMPORARY, FileKind.IN_TEMPORARY_FOLDER)
-_OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
+_OTHER_FOLDER = (
+    "other files in the same folder, which the job had closed, may be gone too: restore another snapshot"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,16 +189,19 @@ def _difference(record: FileRecord, now: CurrentFile) -> str:
     """
     # The kernel lets criu set a process's program only to an executable file, even as root.
     if record.build_id and record.mode & _EXECUTABLE and not now.mode & _EXECUTABLE:
-        return f"it is no longer executable: chmod +x {shlex.quote(record.path)}"
+        return f"the file is no longer executable: chmod +x {shlex.quote(record.path)}"
     if now.size > record.size:
-        return f"it grew from {record.size} to {now.size} bytes"
+        return f"the file grew from {record.size} to {now.size} bytes"
     if now.size < record.size:
-        return f"it shrank from {record.size} to {now.size} bytes"
+        return f"the file shrank from {record.size} to {now.size} bytes"
     if record.build_id:
         # A library: times differ between nodes, the build-id does not.
         if not now.build_id:
-            return f"no build-id can be read from it, and it had one ({record.build_id})"
-        return "" if now.build_id == record.build_id else f"it is another build ({now.build_id})"
+            return (
+                "no build-id can be read from the file, which had a build-id at the snapshot "
+                f"({record.build_id})"
+            )
+        return "" if now.build_id == record.build_id else f"the file is another build ({now.build_id})"
     if now.same_prefix or (
         now.same_prefix is None and now.mtime_ns == record.mtime_ns and record.mtime_is_reliable
     ):
@@ -208,13 +213,18 @@ def _difference(record: FileRecord, now: CurrentFile) -> str:
 
 def _why_unknown(record: FileRecord) -> str:
     if not record.mtime_is_reliable and record.mapped:
-        return "stores through its mapping leave no trace in its time, and its content then is not known"
+        return (
+            "the job's writes through a mapping don't change the file's mtime, and its content at the "
+            "snapshot is not known"
+        )
     if not record.sampled:
-        return "it was replaced or written to since, and its content at the snapshot is not known"
+        return (
+            "the file was replaced or written to after the take, and its content at the snapshot is not known"
+        )
     seconds = f"{record.mtime_ns // 10**9}.{record.mtime_ns % 10**9:09}"
     return (
-        "its timestamps differ, and only samples of its content are known, which match; if it is the same,"
-        f" set its time back: touch -d @{seconds} {shlex.quote(record.path)}"
+        "the file's timestamps differ. The snapshot has only samples of its content, and these match. If "
+        f"the file is unchanged, set its time back: touch -d @{seconds} {shlex.quote(record.path)}"
     )
 
 
@@ -233,14 +243,14 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
             return FileDecision(record, FileAction.REFUSE, "it does not exist")
         return _start_empty(record)
     if now.folder_gone:
-        return FileDecision(record, FileAction.REFUSE, "it does not exist, and neither does its folder")
+        return FileDecision(record, FileAction.REFUSE, "the file does not exist, and neither does its folder")
     other_folder = now.folder_newer and not _fits_any_folder(record, kind)
     if kind is FileKind.IN_TEMPORARY_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
         return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:
         return FileDecision(record, FileAction.CREATE, "it is gone")
     if now.renamed_to and kind in (FileKind.PLAIN, FileKind.TEMPORARY):
-        why = f"it was renamed to {now.renamed_to}, which stays as it is"
+        why = f"the file was renamed to {now.renamed_to}, which stays as it is"
         return FileDecision(record, FileAction.CREATE, why, source=now.renamed_to)
     if policy is FilePolicy.KEEP and kind is FileKind.PLAIN and record.writable and not record.mapped:
         return _start_empty(record)
@@ -255,7 +265,9 @@ def _decide_changed(
             return FileDecision(
                 record, FileAction.REFUSE, f"{why}; other processes use the database: wait for them"
             )
-        return FileDecision(record, FileAction.REWRITE, f"{why}; it only lists the readers of a database")
+        return FileDecision(
+            record, FileAction.REWRITE, f"{why}; the file only lists the readers of a database"
+        )
     if policy is FilePolicy.KEEP and kind not in (FileKind.DATABASE, FileKind.LOCK_TABLE, *_TEMPORARY_KINDS):
         return FileDecision(record, FileAction.KEEP, why)
     if kind is FileKind.IDLE_SQLITE:
@@ -263,7 +275,7 @@ def _decide_changed(
             record, FileAction.REFUSE, f"{why}; it is a SQLite database, and no transaction was open"
         )
     if kind in (FileKind.DATABASE, FileKind.LOCK_TABLE):
-        why += "; it belongs to a database, which no longer fits the job's memory: restart the job"
+        why += "; the file belongs to a database, which no longer fits the job's memory: restart the job"
         return FileDecision(record, FileAction.REFUSE, f"{why}, and take it with --stop next time")
     rewound = _decide_rewind(record, now, kind, why)
     if policy is FilePolicy.REFUSE and rewound.act is not FileAction.REFUSE:
@@ -292,7 +304,10 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
 def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
     lack = "the snapshot has no copy of what was overwritten"
     if now.exists and now.same_prefix is None and now.size >= record.size:
-        lack = f"the job may have overwritten some of its first {record.size} bytes, which were not copied"
+        lack = (
+            f"the job may have overwritten some of the file's first {record.size} bytes, which were not "
+            "copied"
+        )
     return f"{lack}: restore another snapshot, and raise the setting `carry_size` for later takes"
 
 
@@ -318,5 +333,7 @@ def _decide_redirect(record: FileRecord, now: CurrentFile, kind: FileKind) -> Fi
             record, FileAction.REDIRECT, unproven=now.same_prefix is None and not record.carried
         )
     return FileDecision(
-        record, FileAction.REFUSE, f"it can't be copied as it was; {_why_no_copy(record, now)}"
+        record,
+        FileAction.REFUSE,
+        f"the file can't be copied as it was at the snapshot; {_why_no_copy(record, now)}",
     )

@@ -16,16 +16,16 @@ _OPTIONS = {
     FilePolicy.REDIRECT: "as root, `restore --files redirect DIR`",
 }
 _EFFECTS = {
-    FileAction.REWIND: "cuts it back and saves the tail beside it",
-    FileAction.REWRITE: "puts the snapshot's copy there and saves this one beside it",
+    FileAction.REWIND: "cuts the file back and saves the tail beside it",
+    FileAction.REWRITE: "puts the snapshot's copy back and saves the changed file beside it",
     FileAction.CREATE: "recreates it",
     FileAction.CREATE_EMPTY: "begins it empty",
     FileAction.REDIRECT: "gives the job a copy as of the snapshot",
-    FileAction.KEEP: "leaves it as it is, though it no longer fits the job's memory",
+    FileAction.KEEP: "leaves the file as it is, though it no longer fits the job's memory",
 }
 _KEPT = {
     FileKind.LOG: "continues this log at its end",
-    FileKind.IDLE_SQLITE: "continues on it as it is, and the job repeats its later transactions",
+    FileKind.IDLE_SQLITE: "continues on the changed database, and the job repeats its later transactions",
 }
 _USED_BY_NAME = (
     FileKind.TEMPORARY,

@@ -199,17 +199,17 @@ def findings(
             yield Finding(
                 "deleted-link",
                 Severity.REFUSAL,
-                "the name by which a file was opened is deleted; the file has another one, but not in that "
-                "folder, and a restore could not find it",
+                "the name by which a file was opened is deleted. The file has another hard link, but in "
+                "another folder, where a restore could not find it",
                 f"{who} {one.where}",
-                f"give it a name there: {_link_command(pid, one)}",
+                f"give the file a name in its old folder: {_link_command(pid, one)}",
             )
         elif one.read:
             yield Finding(
                 "deleted-link",
                 Severity.WARNING,
-                "the name of a file that the job reads is deleted, and it has no other one in that folder: a "
-                "restored job reads a copy as of the snapshot",
+                "the name of a file that the job reads is deleted, and the file has no other hard link in "
+                "that folder: a restored job reads a copy as of the snapshot",
                 f"{who} {one.where}",
             )
 

@@ -22,7 +22,7 @@ _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 in the snapshot (native/criu_cow/dump_fixes/tty_queues.c).
 """
 _IN_ONESHOT = 0x80000000
-_RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"
+_RETRY_FIX = "if the job needs the unread data, take the job at a moment when it has read everything"
 
 _LOSSES = {
     "inotify-unread": (

@@ -52,20 +52,20 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
             yield Finding(
                 "terminal",
                 Severity.REFUSAL,
-                "the job is attached to a terminal outside of it, which won't exist at restore",
+                "the job is attached to a terminal outside of the job, which won't exist at restore",
                 f"{one.who} -> {min(outside)}",
                 "detach from the job's tmux or screen, or kill the process that holds this terminal"
                 if own
-                else "start it with `cw-snapshot run`, or with `setsid` and its output in files; start a "
-                "container without a terminal (-t, `tty: true`)",
+                else "start the job with `cw-snapshot run`, or with `setsid` and its output in files; start "
+                "a container without a terminal (-t, `tty: true`)",
             )
     if len(own) > _MAX_INDEX_GAP:
         yield Finding(
             "too-many-terminals",
             Severity.REFUSAL,
-            f"criu can restore {_MAX_INDEX_GAP} pseudo-terminals",
+            f"criu can restore at most {_MAX_INDEX_GAP} pseudo-terminals",
             f"{len(own)} in the tree of {facts[0].who}",
-            "close some before the take",
+            "close some pseudo-terminals before the take",
         )
 
 

@@ -170,8 +170,8 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
             yield Finding(
                 "inotify-watch",
                 Severity.REFUSAL,
-                "criu can't locate a watched file, because its file system (overlayfs, for one) does not "
-                "open file handles",
+                "criu can't locate a watched file, because its file system (overlayfs, for example) does "
+                "not open file handles",
                 f"{one.who} fd {fd} watches inode {watch.inode} below {point}",
                 "keep the watched files on a volume or a tmpfs, or turn the program's file watching off "
                 "(auto-reload, for example)",
@@ -227,7 +227,7 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
         images.store(folder / "files.img", entries)
     if not paths:
         return []
-    return [f"the job watched {first_names(paths, 1)}, now gone: inotify reports that to it as a deletion"]
+    return [f"the job watched {first_names(paths, 1)}, now gone: inotify reports a deletion to the job"]
 
 
 def substitutes(folder: Path, root: Root) -> list[Path]:

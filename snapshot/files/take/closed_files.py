@@ -35,7 +35,10 @@ _MOST_NAMES = 10_000
 """How many names of a folder are listed in the pause. This many take about 4 ms."""
 _SHORTEST_NAME = 8
 """A shorter name occurs in any memory, so the whole path is searched for."""
-_WHAT = "the snapshot lacks files in /tmp, /run or /dev/shm, which no other node has and a reboot removes"
+_WHAT = (
+    "the snapshot lacks files in /tmp, /run or /dev/shm. No other node has these files, and a reboot "
+    "removes them"
+)
 _FIX = "if the job needs them, keep them on a shared file system or copy them before a restore"
 
 
@@ -94,7 +97,7 @@ class ClosedFiles:
         lacking = [f"{one.path}, {one.size} bytes, closed" for one in own if one.path not in stored]
         if self._uid:  # root's files may be those of any service
             doubtful = (one.path for one in unknown if one.path.startswith(f"{SHARED_MEMORY}/"))
-            lacking += [f"{path}, closed, may be the job's" for path in doubtful]
+            lacking += [f"{path} is closed, and may be the job's" for path in doubtful]
         self.findings = [Finding("volatile-files", Severity.WARNING, _WHAT, line, _FIX) for line in lacking]
         return carried
 

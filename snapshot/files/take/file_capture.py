@@ -64,7 +64,7 @@ class SharedFileMissedError(CwError):
     """{path} could not be copied in the pause, although the job has it mapped: another process replaced it,
     or root may not read it. The snapshot is lost, but the job keeps running.
 
-    Fix: find out which process outside the job changes that file, and start it within the job.
+    Fix: find out which process outside the job changes that file, and start that process within the job.
     """
 
     code = "shared-file-missed"

@@ -36,13 +36,18 @@ def check_health(
     healthy = {gpu.uuid for gpu in gpus if not gpu.failure}
     own = [one for one in running if one.pid in pids]
     evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
-    restore = "restore its last snapshot on other GPUs"
+    restore = "restore the job's last snapshot on other GPUs"
     if not healthy or any(one.uuid == gpu.uuid for one in own for gpu in unhealthy):
         what = "the job uses an unhealthy GPU, whose memory the driver can't save"
         yield refusal(UNHEALTHY_CODE, what, evidence, restore)
     elif not own or any(_has_unlisted_context(one, own) for one in facts):
         what = "the job may open an unhealthy GPU, and the driver does not say whether it uses that GPU"
-        yield refusal(UNHEALTHY_CODE, what, evidence, f"use `--force` if the job does not; else {restore}")
+        yield refusal(
+            UNHEALTHY_CODE,
+            what,
+            evidence,
+            f"use `--force` if the job does not use that GPU; otherwise {restore}",
+        )
     elif not all(gpu.uuid for gpu in unhealthy):
         what = "an idle GPU of the job has no UUID any more, so the driver may refuse a restore on other GPUs"
         yield Finding(UNHEALTHY_CODE, Severity.WARNING, what, evidence, "keep an earlier snapshot too")

@@ -36,7 +36,9 @@ _BY_LIBRARY = {
     "nvshmem": f"{_EXPERTS}; and {_SYMMETRIC_MEMORY}",
     "flashinfer": _FLASHINFER,
     "/vllm/": "pass `--disable-custom-all-reduce` to vLLM",
-    "/cuda/bindings/": f"Python code made it through cuda.bindings. If that is FlashInfer, {_FLASHINFER}",
+    "/cuda/bindings/": (
+        f"Python code shared the GPU memory through cuda.bindings. If that code is FlashInfer, {_FLASHINFER}"
+    ),
     "libuct_cuda": "keep UCX off CUDA IPC: UCX_TLS=^cuda_ipc",
     "libnccl": "load only one copy of NCCL, as a shared library",
 }

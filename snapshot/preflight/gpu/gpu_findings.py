@@ -84,8 +84,8 @@ def findings(
                 "gpu-mps",
                 "MPS runs on the job's GPUs, and the driver can't checkpoint its clients",
                 f"pid {server} (nvidia-cuda-mps)",
-                "stop it (`echo quit | nvidia-cuda-mps-control`) and restart the job; use `--force` if the"
-                " job is not a client",
+                "stop MPS (`echo quit | nvidia-cuda-mps-control`) and restart the job; use `--force` if "
+                "the job is not a client",
             )
         )
     if pids and copied:
@@ -100,7 +100,7 @@ def findings(
             GPU_CODE + "-untested",
             Severity.WARNING,
             "GPU support was tested with a stand-in for the driver only; the job may be lost",
-            fix="keep an earlier snapshot or a checkpoint of the job's own",
+            fix="keep an earlier snapshot or a checkpoint that the job has written itself",
         )
     )
     return found
@@ -148,7 +148,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
         found.append(
             refusal(
                 "gpu-inherited",
-                "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
+                "a process has a GPU's device files open and does not use CUDA; criu can't dump these files",
                 evidence,
                 fix,
             )
@@ -286,7 +286,10 @@ def check_arena_memory(
     found = check_host_memory(copied, 0, ours)
     if found.severity is Severity.OK and shared:
         found = max(found, check_host_memory(copied, rewritable, shared), key=lambda one: one.severity)
-    fix = "free memory, or raise the memory limit of this command or of the agent, in which arenas count"
+    fix = (
+        "free memory, or raise the memory limit of this command or of the agent: the buffers for GPU "
+        "memory count towards that limit"
+    )
     return found if found.severity is Severity.OK else replace(found, fix=fix)
 
 
@@ -305,7 +308,10 @@ def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.Mem
     what = "the job's GPU memory fits into host memory"
     # With memory.oom.group the pause is longer instead, and shadow_budget.py says so.
     if any(needed + rewritable > group.headroom - reserve(group) for group in groups if not group.kills_all):
-        what += ", but the snapshot may be lost if the job rewrites its other memory faster than we store"
+        what += (
+            ", but the snapshot may be lost if the job rewrites its other memory faster than the take "
+            "stores that memory"
+        )
         evidence += f"; other memory {rewritable >> 20} MiB"
         return Finding("gpu-memory-tight", Severity.WARNING, what, evidence, fix)
     return Finding("gpu-memory-fits", Severity.OK, what, evidence)

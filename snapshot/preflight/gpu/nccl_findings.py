@@ -77,7 +77,7 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
 
 def _feature_refusal(pid: int, feature: str) -> Finding:
     fix = (
-        "run it without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "
+        "run the job without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "
         "docs/internals/nccl-library.md explains the other reasons"
     )
     if feature == _GRAPHS:
@@ -139,10 +139,13 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
     :param unchecked: the nodes whose agents are too old to test their paths.
     """
     if avoided:
-        what = "NCCL's first NIC does not connect all nodes, so its ranks meet over another"
+        what = (
+            "NCCL's first NIC does not connect all nodes, so the ranks set up their communicators over "
+            "another NIC"
+        )
         yield Finding("nccl-nic", Severity.WARNING, what, "; ".join(avoided), "repair the link")
     if unchecked:
-        what = "NCCL's first NIC was not tested on all nodes; a take while it is dead ends the job"
+        what = "NCCL's first NIC was not tested on all nodes; a take while that NIC is dead ends the job"
         yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
 
 

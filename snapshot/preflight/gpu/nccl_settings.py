@@ -43,18 +43,19 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
                 yield Finding(
                     "nccl-plugin",
                     Severity.REFUSAL,
-                    "this NCCL forgets its net plugin with its last communicator: after a take the job would "
-                    "fail, or go on over another network",
+                    "this NCCL release unloads its net plugin when the last communicator is destroyed: "
+                    "after a take the job would fail, or go on over another network",
                     f"{who} {plugin[:100]}",
-                    "start the job again with NCCL_NET_PLUGIN_REF_COUNT=1, which `--gpu` sets unless you "
-                    "have, or with NCCL 2.30.3 or newer",
+                    "start the job again with NCCL_NET_PLUGIN_REF_COUNT=1, or with NCCL 2.30.3 or newer. "
+                    "`--gpu` sets that variable unless you have set it",
                 )
         if any(comm["size"] > 1 for comm in status["comms"]) and (why := _why_unconnected(status, settings)):
             yield Finding(
                 "nccl-connect",
                 Severity.WARNING,
-                "after a take NCCL connects ranks in their first calls, which block: the pause is longer "
-                "than reported, and ranks that also wait for each other in other ways may hang",
+                "after a take NCCL connects ranks only in their first calls, which then block. So the "
+                "pause is longer than reported, and ranks that also wait for each other in other ways may "
+                "hang",
                 f"{who} {why}",
                 "start the job with this version's `--gpu`, which sets NCCL_RUNTIME_CONNECT=0 unless you "
                 "have set it",
@@ -83,7 +84,10 @@ def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
     if _plugin_names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(
         environment.get(name, "")
     ):
-        what = "NCCL 2.28 and 2.29 would forget the job's net plugin, so with them every take is refused"
+        what = (
+            "NCCL 2.28 and 2.29 would forget the job's net plugin in a take, so with these releases every "
+            "take is refused"
+        )
         evidence = f"{name} is {environment.get(name, '')[:20] or 'unset'}"
         yield Finding("nccl-plugin", Severity.WARNING, what, evidence, f"start the job with {name}=1")
 

@@ -20,5 +20,6 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
                 Severity.WARNING,
                 "NCCL RUNS ON TCP (or on a plugin that it finds), many times slower between nodes than RDMA",
                 f"pid {pid}: {cause}",
-                "mend that and start the job again; to accept TCP, start it with `NCCL_NET=Socket`",
+                "remove the named cause and start the job again; to accept TCP, start the job with "
+                "`NCCL_NET=Socket`",
             )

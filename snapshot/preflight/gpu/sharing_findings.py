@@ -30,8 +30,8 @@ _NCCL_FIX = "start the job with `run --gpu`, leave NCCL_NVLS_ENABLE unset, and u
 
 
 class GpuMemorySharedError(CwError):
-    """When its GPU calls were blocked, the job shared GPU memory, and the driver would have lost it. No
-    memory was moved; the job runs on.
+    """The job was sharing GPU memory when the take blocked its GPU calls. The driver would have lost that
+    memory. No memory was moved; the job runs on.
 
     Fix: see each finding. If the job shares memory only for a moment, take again.
     """
@@ -83,7 +83,9 @@ def check_locked(pids: Iterable[int]) -> None:
 
 
 def _unwatched(evidence: str) -> Finding:
-    what = "we can't see whether the process shares GPU memory with others; if so, a take loses the job"
+    what = (
+        "cw-snapshot can't see whether the process shares GPU memory with others; if so, a take loses the job"
+    )
     fix = "start the job with `cw-snapshot run --gpu`, and keep libcwnccl.so first in its LD_PRELOAD"
     return Finding("gpu-unwatched", Severity.WARNING, what, evidence, fix)
 
@@ -94,9 +96,11 @@ def _finding(who: str, objects: SharedObjects) -> Finding:
     if objects.kind is SharingKind.UNKNOWN_FUNCTION:
         return refusal(
             "gpu-unknown-function",
-            "the job has a newer function of the driver, through which it could share GPU memory unseen",
+            "the job can call a driver function that is newer than cw-snapshot, and so could share GPU "
+            "memory undetected",
             f"{who} {objects.library}",
-            "upgrade cw-snapshot and start the job again; `--force` if you know that it shares no GPU memory",
+            "upgrade cw-snapshot and start the job again; or use `--force` if you know that the job shares "
+            "no GPU memory",
         )
     plural = "" if objects.count == 1 else "s"
     evidence = (
@@ -111,7 +115,7 @@ def _finding(who: str, objects: SharedObjects) -> Finding:
         )
     return refusal(
         SHARED_CODE,
-        "the job shares GPU memory between processes, and the driver would lose it in a take",
+        "the job shares GPU memory between processes, and the driver would lose that memory in a take",
         evidence,
         _NCCL_FIX if objects.by_nccl else framework_switches.against_sharing(objects),
     )

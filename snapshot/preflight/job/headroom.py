@@ -42,10 +42,10 @@ the memory mappings' flags, and criu's log.
 
 
 class NoRoomToCopyError(CwError):
-    """No shadow could be made, and the pages of the job do not fit into the memory that is left ({needed} MiB
-    needed, {available} MiB available); the job keeps running.
+    """No shadow (a copy-on-write fork of the job) could be made, and a full copy of the job's memory does not
+    fit into the memory that is left ({needed} MiB needed, {available} MiB available); the job keeps running.
 
-    Fix: see `take --plan` for why no shadow could be made, and raise the limit that it names.
+    Fix: see `take --plan` for why no shadow could be made, and raise the limit that the plan names.
     """
 
     code = "no-room-to-copy"
@@ -125,8 +125,8 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
         yield Finding(
             "memory-headroom",
             Severity.WARNING,
-            "if the job rewrote all its memory while its pages are read, it would reach its memory limit; "
-            "the shadows would be dropped first, which loses the snapshot but not the job",
+            "if the job rewrote all its memory during the take, it would reach its memory limit. The take "
+            "would give up first, which loses the snapshot but not the job",
             f"{tight}; private memory {need.rewritable // _MIB} MiB",
             "raise the limit, or take with `--stop`",
         )
@@ -134,8 +134,8 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
         yield Finding(
             "clone-headroom",
             Severity.WARNING,
-            "no shadow will be made: its page tables alone could exceed the job's memory limit; the pages "
-            "are read during the pause",
+            "no shadow will be made, because the page tables of such a fork could exceed the job's memory "
+            "limit. The job's memory is read during the pause instead",
             f"{tight}; page tables and pinned memory {need.clone // 1024} KiB",
             "raise the limit",
         )
@@ -148,8 +148,9 @@ def check_pids(need: TakeOverhead, groups: Sequence[PidsGroup]) -> Iterator[Find
             yield Finding(
                 "pids-headroom",
                 Severity.WARNING,
-                "no shadow can be made of some processes; their pages are read during the pause",
-                f"{group}; {CLONES * need.processes} more are needed for a moment",
+                "no shadow can be made of some processes, because pids.max leaves no room to fork them; "
+                "their pages are read during the pause",
+                f"{group}; {CLONES * need.processes} more tasks are needed for a moment",
                 "raise pids.max",
             )
             return
@@ -165,8 +166,8 @@ def check_image_space(need: TakeOverhead, tmpfs: int | None, available: int) -> 
         yield Finding(
             "image-room",
             Severity.REFUSAL,
-            "the job's shared memory, unlinked files and criu's images do not fit where they are written "
-            "during the pause",
+            "the job's shared memory, unlinked files and criu's images do not fit into the folder to which "
+            "they are written during the pause",
             f"{PARENT}: {need.images // _MIB} MiB needed, {room // _MIB} MiB free",
             f"mount -o remount,size=... {PARENT}, or free memory",
         )

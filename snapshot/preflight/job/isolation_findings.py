@@ -76,10 +76,10 @@ def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Fin
     if differing:
         yield refusal(
             "other-namespace",
-            f"a process of the job lives in another {' and '.join(differing)} namespace than its root, "
-            "which would be lost",
+            f"a process of the job lives in another {' and '.join(differing)} namespace than the job's root "
+            "process; a restore would lose that namespace",
             _who(member.pid),
-            "wait for it to exit, or start it without unshare, containers and sandboxes",
+            "wait for that process to exit, or start it without unshare, containers and sandboxes",
         )
     folder = os.readlink(PROC / str(member.pid) / "root")
     if folder != "/":
@@ -97,8 +97,8 @@ def _check_freezers(tree: Tree) -> Iterator[Finding]:
             FROZEN_CODE,
             "the job's cgroup is frozen, so its tasks can't be stopped, even with `--force`",
             str(group.folder),
-            "thaw it with the tool that froze it (`systemctl thaw`, `podman unpause`, `docker unpause`, "
-            f"`scontrol resume`), or with `{group.thaw}`",
+            "thaw the cgroup with the tool that froze it (`systemctl thaw`, `podman unpause`, `docker "
+            f"unpause`, `scontrol resume`), or with `{group.thaw}`",
         )
 
 
@@ -117,7 +117,10 @@ def _check_seccomp(tree: Tree) -> Iterator[Finding]:
         if any(map(filtered, tree.living)):
             yield finding
         else:
-            what = "cw-snapshot runs under a seccomp filter: no shadows, so all memory is read in the pause"
+            what = (
+                "cw-snapshot runs under a seccomp filter, so it can't fork the job into shadows: all "
+                "memory is read in the pause"
+            )
             yield replace(finding, severity=Severity.WARNING, what=what)
 
 
@@ -125,9 +128,9 @@ def _check_init(root: TreeProcess) -> Iterator[Finding]:
     if root.ns_pid == 1:
         yield refusal(
             "namespace-init",
-            "the job's root is pid 1 of a pid namespace, which a restore can't recreate",
+            "the job's root process is pid 1 of a pid namespace, which a restore can't recreate",
             _who(root.pid),
-            "name a process below it, or start the job with `cw-snapshot run`",
+            "name a process below that pid 1, or start the job with `cw-snapshot run`",
         )
 
 
@@ -146,8 +149,8 @@ def _check_parent(root: TreeProcess) -> Iterator[Finding]:
             if waits_for_stops(call, numbers):
                 yield refusal(
                     "watching-parent",
-                    "the job's parent waits for it to stop (a shell with job control, for one), and would "
-                    "continue without it",
+                    "the job's parent waits for it to stop, as a shell with job control does. After the "
+                    "pause, that parent would no longer wait for the job",
                     f"{_who(parent)} thread {tid}, parent of {_who(root.pid)}",
                     "start the job with `cw-snapshot run`, or with `setsid` and `&`",
                 )

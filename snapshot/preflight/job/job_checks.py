@@ -56,8 +56,8 @@ available memory divided by this number, because the take has to copy that file.
 class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
-    Fix: see each finding. `take --force` tries anyway, except in an unsupported container or where it would
-    stop this command or the machine, or lose the job. If the dump fails, the job resumes.
+    Fix: see each finding. `take --force` tries anyway. Even `--force` refuses an unsupported container, and a
+    take that would stop this command, stop the machine or lose the job. If the dump fails, the job resumes.
     """
 
     code = "preflight-refused"
@@ -129,7 +129,7 @@ def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
                 f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be stored in "
                 "the snapshot",
                 f"{who} {file.where}",
-                "close it before the take, make it smaller, or keep it on a disk",
+                "close the file before the take, make it smaller, or keep it on a disk",
             )
 
 
@@ -139,13 +139,13 @@ def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
             "traced",
             "a debugger or tracer is attached",
             f"{who} traced by pid {one.status['TracerPid']}",
-            "detach it before the take",
+            "detach the debugger or tracer before the take",
         )
     # criu asks the process itself (getsid(2)), in the innermost of its pid namespaces.
     if one.status.get("NSsid", "1").split()[-1] == "0":
         yield refusal(
             "session-outside",
-            "the leader of its session is outside of its pid namespace; criu can't dump that",
+            "the leader of the job's session is outside of the job's pid namespace; criu can't dump that",
             who,
             "start the job with `cw-snapshot run`, or with `setsid`",
         )
@@ -185,7 +185,7 @@ def _check_root(tree: Tree) -> Iterator[Finding]:
     if tree.root.pid <= 2 or is_kernel_thread == "1":
         yield refusal(
             "not-a-job",
-            "this is init or a kernel thread",
+            "the named process is init or a kernel thread",
             f"pid {tree.root.pid} ({procfs.read_stat(tree.root.pid).comm})",
             "name the job's root process",
         )
@@ -207,7 +207,7 @@ def _check_main_threads(tree: Tree) -> Iterator[Finding]:
             if stat.state in "ZX" and not procfs.has_ended(member.pid):
                 yield refusal(
                     "main-thread-exited",
-                    "the main thread has ended while others run; criu can't dump that",
+                    "the main thread has ended while other threads run; criu can't dump that",
                     f"pid {member.pid} ({stat.comm})",
                     "kill the process, or don't call pthread_exit() from main()",
                 )

@@ -34,7 +34,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
                     Severity.REFUSAL,
                     "the job holds a file of a control group or device that has been removed",
                     f"{one.who} {where} -> {path}",
-                    "close it before the take, or restart that process",
+                    "close the file before the take, or restart that process",
                 )
 
 
@@ -51,9 +51,9 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
             procfs.read_stat(pid)
     except (OSError, procfs.ProcessGoneError):  # the job has ended, and its namespaces and cgroup with it
         return []
-    what = "no restore could give the job a file of /proc or /sys that it holds"
+    what = "the job holds a file of /proc or /sys that no restore could open again"
     return [
-        Finding(NOT_RESTORABLE, Severity.WARNING, what, one.evidence, "close it, and take again")
+        Finding(NOT_RESTORABLE, Severity.WARNING, what, one.evidence, "close the file, and take again")
         if one.code == restore.CODE
         else replace(one, severity=Severity.WARNING)
         for one in found

@@ -13,7 +13,7 @@ from cw_snapshot.snapshot.kernel import orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, ProcessStat
 from cw_snapshot.snapshot.kernel.tree import Tree
 
-_FOREGROUND = "wait for it to exit, or start it in the foreground"
+_FOREGROUND = "wait for that process to exit, or start it in the foreground"
 
 
 def findings(tree: Tree) -> Iterator[Finding]:
@@ -31,7 +31,8 @@ def findings(tree: Tree) -> Iterator[Finding]:
             yield Finding(
                 "adopted-daemon",
                 Severity.REFUSAL,
-                "a process below the job's root has adopted one of another session, which criu can't restore",
+                "a process below the job's root has adopted a process of another session, which criu can't "
+                "restore",
                 f"pid {stat.pid} ({stat.comm}) in session {stat.session}, child of pid {stat.ppid}",
                 _FOREGROUND,
             )

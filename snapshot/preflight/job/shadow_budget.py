@@ -5,6 +5,13 @@ With memory.oom.group, the kernel kills the whole job if its writes make the sha
 and we can't be sure to kill the shadows first. Such a job stays stopped while its pages are stored, until the
 remaining ones would fit even if it overwrote them all. In cgroup v2, shadows also count in pids.max. If that
 could make the job's next fork fail, the job stays stopped until all pages are stored.
+
+The shadows unmap what has been read. The job may resume once they hold no more than the headroom, less twice
+the reserve, and less our own buffers if we run in that cgroup. Pages that forked processes share are freed
+only with their last shadow, which can make the pause longer than predicted.
+
+Shadows count in pids.max only in cgroup v2, where memory and tasks have one hierarchy: a shadow must stay
+where the job's memory is. They must fit there beside pids.peak. They always count in RLIMIT_NPROC.
 """
 
 from __future__ import annotations
@@ -27,9 +34,9 @@ _MIB = 1 << 20
 GROWN = Finding(
     "oom-group",
     Severity.WARNING,
-    "the pause is longer than predicted: the job's memory has grown, so pages are stored in it until the "
-    "rest fits into its limit",
-    fix="`take --plan` says how much more limit avoids that",
+    "the pause is longer than predicted: the job's memory has grown, so the job stays paused until a copy "
+    "of the pages that are not yet stored fits into its memory limit",
+    fix="`take --plan` says by how much to raise the memory limit for a short pause",
 )
 
 
@@ -152,14 +159,15 @@ class ShadowBudget:
                     "have the kernel kill the whole job",
                     f"{group}; the take needs {-(-needed // _MIB)} MiB there",
                     "raise the limit; a take from outside of that control group, or with a lower "
-                    "`--limit-memory`, needs less",
+                    "`--limit-memory`, needs less memory",
                 )
             elif goes_on and (more := limit_to_add(group, self._demand(group))):
                 yield Finding(
                     "oom-group",
                     Severity.WARNING,
-                    "the pause is longer: pages are stored in it until the rest fits into the job's memory "
-                    "limit, because memory.oom.group would have the kernel kill the job with its shadows",
+                    "the pause is longer: the job stays paused until a copy of the pages that are not yet "
+                    "stored fits into its memory limit. With memory.oom.group, running out of memory would "
+                    "kill the whole job",
                     f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
                     f"for a short pause, raise that limit by at least {more // _MIB} MiB",
                 )
@@ -167,10 +175,12 @@ class ShadowBudget:
             yield Finding(
                 "pids-max",
                 Severity.WARNING,
-                "the pause is longer: all pages are stored in it, because shadows count in pids.max, and the "
-                "job might fail to start a thread or a process",
+                "the pause is longer: the job stays paused until all pages are stored. The take's forks of "
+                "the job (shadows) count in pids.max, so a running job might fail to start a thread or a "
+                "process",
                 f"{crowded}, at most {max(crowded.peak, crowded.tasks)} so far",
-                f"for a short pause, raise it by at least {tasks_to_add(crowded, self._facts.processes)}",
+                "for a short pause, raise pids.max by at least "
+                f"{tasks_to_add(crowded, self._facts.processes)}",
             )
 
     def migration_findings(self) -> Iterator[Finding]:

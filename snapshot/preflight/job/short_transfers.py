@@ -36,10 +36,11 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
             yield Finding(
                 "short-transfer",
                 Severity.WARNING,
-                "a thread waits in a transfer that the pause may end with fewer bytes than it asked for",
+                "a thread waits in a read or write, which the pause may end with fewer bytes than the "
+                "thread asked for",
                 f"{one.who} thread {tid} in {call} on fd {fd} -> {streams[fd]}",
                 "none is needed if the program transfers the rest, as sendall() and buffered files do; "
-                "otherwise make it check the count",
+                "otherwise make the program check the returned byte count",
             )
 
 

@@ -2,7 +2,10 @@
 
 The kernel makes pid 1 the parent of every shadow in its container. A program that calls wait(2) once and then
 exits, as `setsid -w` does, would so end the container. We can't see what a program does with the result of
-its wait. So a take makes no shadows below an unknown pid 1 that waits for any child.
+its wait. So a take makes no shadows below an unknown pid 1 that waits for any child. A pid 1 that calls
+wait(2) only after SIGCHLD is not recognized.
+
+pid 1 gets a SIGCHLD for each shadow. If it never waits, the shadows stay zombies until the next take.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ def findings(init: int) -> Iterator[Finding]:
             yield Finding(
                 CODE,
                 Severity.WARNING,
-                "the pause is longer: all memory is copied in it, because the container's pid 1 waits for "
-                "any child, and might exit when a shadow ends",
+                "the pause is longer: all memory is copied while the job is paused. The take can't fork "
+                "the job, because the container's pid 1 waits for any child and might exit when a fork ends",
                 f"pid {init} ({name})",
                 "for a short pause, start the container's command behind cw-standby or an init such as tini",
             )

@@ -53,7 +53,8 @@ def _finding(runtime: _Runtime, who: str) -> Finding:
         f"{runtime.name} reads the wall clock for its heartbeats: by default it ends the job if the restore "
         f"comes more than {runtime.limit} after the take",
         who,
-        f"start the job with `--hide-gap {runtime.library}`, or raise `{runtime.setting}` above any wait",
+        f"start the job with `--hide-gap {runtime.library}`, or raise `{runtime.setting}` above the longest "
+        "time between a take and its restore",
     )
 
 

@@ -35,7 +35,10 @@ def of_container(pid: int) -> list[Finding]:
         return []
     if not (why := lsm.hidden_from_criu(label.module)):
         return []
-    what = f"no job can be restored into such a container: criu can't set labels of {label.module} here"
+    what = (
+        "no job can be restored into a container with this security label: criu can't set labels of "
+        f"{label.module} here"
+    )
     return [Finding(_CODE, Severity.REFUSAL, what, f"{label.name}; {why}", _FIXES[label.module])]
 
 

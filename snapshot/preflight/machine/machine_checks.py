@@ -87,7 +87,7 @@ def _fail(code: str, what: str, evidence: str = "", fix: str = "") -> Finding:
 def check_root() -> Finding:
     mapped = Path("/proc/self/uid_map")
     if mapped.exists() and (words := mapped.read_text().split()) != _ALL_UIDS:
-        what = "runs in a user namespace, whose root can't take or restore jobs"
+        what = "cw-snapshot runs in a user namespace, whose root can't take or restore jobs"
         return _fail("root", what, f"{mapped}: {' '.join(words)}", _FROM_THE_NODE)
     if os.geteuid() == 0:
         return _ok("root", "runs as root")
@@ -144,11 +144,11 @@ def check_platform() -> Iterable[Finding]:
     """
     kernel = f"kernel {platform.release()}"
     if rseq.kernel_too_old():
-        what = "jobs that use restartable sequences, as glibc 2.35 and newer do by default, can't be taken"
+        what = "jobs that use restartable sequences can't be taken; glibc 2.35 and newer use them by default"
         yield _warn("rseq", what, kernel, rseq.FIX)
     if procfs.PAGE_SIZE not in _TESTED_PAGE_SIZES:
         what = f"cw-snapshot is tested with pages of 4 and 16 KiB, not {procfs.PAGE_SIZE >> 10} KiB"
-        yield _warn("page-size", what, kernel, "restore a snapshot of your job before you rely on it")
+        yield _warn("page-size", what, kernel, "restore a snapshot of your job before you rely on snapshots")
     if any(name.startswith("sme") for name in platform_info.cpu_instructions()):
         what = "criu does not keep SME registers: a take can corrupt a job that uses them"
         yield _warn("sme", what, "/proc/cpuinfo Features: sme", "boot with arm64.nosme")
@@ -219,8 +219,8 @@ def check_nftables() -> Finding:
     if nft is None:
         return _warn(
             "nftables",
-            "the nft program is missing: jobs with TCP connections can't be restored, and tables left by a "
-            "dead criu can't be found and removed",
+            "the nft program is missing: jobs with TCP connections can't be restored, and nftables tables "
+            "left by a dead criu can't be found and removed",
             fix="install the package nftables",
         )
     done = subprocess.run(
@@ -275,7 +275,10 @@ def check_limits() -> Iterable[Finding]:
     pids = procfs.pid_max()
     if pids < _PIDS_LEAST:
         yield _warn(
-            "pid-max", "few pids: a restore may not find free ones", f"kernel.pid_max = {pids}", "raise it"
+            "pid-max",
+            "few pids are allowed: a restore may not find free pids",
+            f"kernel.pid_max = {pids}",
+            "raise it",
         )
     else:
         yield _ok("pid-max", f"kernel.pid_max is {pids}")
@@ -283,16 +286,17 @@ def check_limits() -> Iterable[Finding]:
     if overcommit == "2":
         yield _warn(
             "overcommit",
-            "strict memory accounting: a shadow counts as a second copy of the job from its first moment",
+            "strict memory accounting: a take's fork of the job (a shadow) counts at once as a full second "
+            "copy of the job",
             "vm.overcommit_memory = 2",
-            "set it to 0 or 1, or expect longer pauses",
+            "set vm.overcommit_memory to 0 or 1, or expect longer pauses",
         )
     else:
         yield _ok("overcommit", f"vm.overcommit_memory is {overcommit}")
     shm = shutil.disk_usage("/dev/shm")
     if why := why_unsafe():
         fix = "chown root /dev/shm && chmod 1777 /dev/shm"
-        yield _fail("tmpfs", "other users could replace our work folders", why, fix)
+        yield _fail("tmpfs", "other users could replace cw-snapshot's work folders", why, fix)
     elif shm.free < _TMPFS_LEAST:
         yield _warn(
             "tmpfs",
@@ -303,7 +307,10 @@ def check_limits() -> Iterable[Finding]:
     else:
         yield _ok("tmpfs", f"/dev/shm has {shm.free >> 20} MiB free")
     available = procfs.meminfo()["MemAvailable"]
-    yield _ok("memory", f"{available >> 20} MiB of memory available for shadows and buffers")
+    yield _ok(
+        "memory",
+        f"{available >> 20} MiB of memory available for a take's copies of the job (shadows) and its buffers",
+    )
 
 
 def check_gpus() -> Iterable[Finding]:

@@ -26,13 +26,19 @@ def check_transport() -> Iterator[Finding]:
     transport = os.environ.get("CWSNAP_NET_TRANSPORT", "")
     if transport not in ("", "tcp", "rdma"):
         what = f"CWSNAP_NET_TRANSPORT is {transport!r}, with which our net plugin does not start"
-        yield Finding("rdma", Severity.WARNING, what, fix="set it to 'rdma' or 'tcp'")
+        yield Finding("rdma", Severity.WARNING, what, fix="set CWSNAP_NET_TRANSPORT to 'rdma' or 'tcp'")
     chosen = transport == "rdma"
     lack = Severity.WARNING if chosen else Severity.OK
     if not (rails := disabled_nics.rails()):
         if chosen:
             what = "CWSNAP_NET_TRANSPORT is rdma, but this machine has no RDMA device"
-            yield Finding("rdma", lack, what, "/sys/class/infiniband", "load the NIC's driver, or unset it")
+            yield Finding(
+                "rdma",
+                lack,
+                what,
+                "/sys/class/infiniband",
+                "load the NIC's driver, or unset CWSNAP_NET_TRANSPORT",
+            )
         return
     gain = "and survives dead links" if len(rails) > 1 else "but needs a second port to survive a dead link"
     what = (
@@ -55,5 +61,5 @@ def check_transport() -> Iterator[Finding]:
 def check_disabled_nics() -> Iterator[Finding]:
     with suppress(OSError):  # a sandbox may forbid netlink
         for nic in sorted(disabled_nics.marked()):
-            fix = f"after its maintenance, run `cw-snapshot network enable {nic}`"
+            fix = f"after the NIC's maintenance, run `cw-snapshot network enable {nic}`"
             yield Finding("nic-disabled", Severity.WARNING, f"{nic} is disabled for our net plugin", fix=fix)

@@ -22,7 +22,10 @@ from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
-_CLOSE = "close it before cw-standby starts (`exec cw-standby ... 3>&-`), or don't pass it into the container"
+_CLOSE = (
+    "close the descriptor before cw-standby starts (`exec cw-standby ... 3>&-`), or don't pass it into the "
+    "container"
+)
 _NO_PMI = (
     "Slurm's --mpi=pmi2 and --mpi=pmix, or MpiDefault, connect each task to slurmstepd: use "
     f"`srun --mpi=none`. Otherwise {_CLOSE}"

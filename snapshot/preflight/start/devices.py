@@ -46,10 +46,10 @@ def findings(start: StartFacts) -> Iterator[Finding]:
         yield Finding(
             "gpu",
             Severity.WARNING,
-            "the job is given GPUs but is started without --gpu: if it uses them, it can't be saved at a "
-            "notice, and with NCCL not at all",
+            "the job is given GPUs but is started without --gpu: if it uses the GPUs, it can't be saved at "
+            "a preemption notice. If it also uses NCCL, it can't be saved at all",
             gpus,
-            "add --gpu; or, if it uses no GPU, start it with `CUDA_VISIBLE_DEVICES=`",
+            "add --gpu; or, if the job uses no GPU, start it with `CUDA_VISIBLE_DEVICES=`",
         )
 
 
@@ -77,7 +77,7 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
             else "NCCL MAY RUN ON TCP, without link failover: if our net plugin is not found or can't start, "
             "NCCL goes on with a transport of its own",
             f"{_TRANSPORT}=rdma, NCCL_NET is {net[:40] or 'unset'}",
-            f"start the job with `{_USE_PLUGIN}`; NCCL then fails instead",
+            f"start the job with `{_USE_PLUGIN}`; NCCL then fails instead of using TCP",
         )
     if start.restored:  # it has been taken, and the restore checks the ports
         return

@@ -16,7 +16,9 @@ from cw_snapshot.snapshot.preflight.start import devices
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _ENVIRONMENT_CODES = ("nccl", "nccl-environment", "rdma-fallback", "rdma-tcp", "uverbs")
-_RESTORED_PREFIX = "a restored job keeps its variables; when you next start it from the beginning, "
+_RESTORED_PREFIX = (
+    "a restored job keeps its environment variables; when you next start the job from the beginning, "
+)
 
 
 def findings(start: StartFacts) -> list[Finding]:

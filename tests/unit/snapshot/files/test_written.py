@@ -72,7 +72,7 @@ def warning(records: list[FileRecord]) -> str:
 @pytest.mark.parametrize("flags", [(os.O_RDWR,), (os.O_WRONLY, os.O_RDONLY), (os.O_WRONLY, os.O_RDWR)])
 def test_only_a_file_that_has_merely_grown_is_cut_back(lasting: Path, flags: tuple[int, ...]) -> None:
     records = taken(path := table(lasting), *flags)
-    assert "appending to it does no harm" in warning(records)
+    assert "appending to the file does no harm" in warning(records)
     append(path)
     assert acts(records) == [FileAction.REWIND, FileAction.REDIRECT]
     assert not any(decision.unproven for decision in decide_all(records, FilePolicy.REWIND))
@@ -106,7 +106,7 @@ def test_a_write_that_gets_the_same_time_is_not_missed(lasting: Path) -> None:
     os.utime(path := table(lasting), (time.time() + 600,) * 2)  # its tick has not passed at the stop
     records = taken(path, os.O_RDWR, meanwhile=within_the_tick)
     assert acts(records) == [FileAction.REFUSE] * 2
-    assert "it is being written" in warning(records)
+    assert "the file is being written" in warning(records)
 
 
 def test_times_of_whole_seconds_need_a_second_to_pass() -> None:

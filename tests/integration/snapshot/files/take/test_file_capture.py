@@ -356,5 +356,5 @@ def test_a_refusal_lists_every_file(tmp_path: Path) -> None:
     with pytest.raises(FilesDifferError) as caught:
         refuse_if_needed(decide_all(seen, FilePolicy.REFUSE))
     text = "\n".join(caught.value.evidence)
-    assert "one: it grew from 6 to 16 bytes" in text
+    assert "one: the file grew from 6 to 16 bytes" in text
     assert "two: it does not exist" in text
