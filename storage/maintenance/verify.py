@@ -296,7 +296,7 @@ class Verification:
             self.report(problem, harms=not isinstance(problem, PackDamagedError))
             return
         if not all(np.array_equal(entries[key], pack.entries[key]) for key in ("id", "offset", "stored")):
-            what = "the pack's own list of chunks differs from the repository's index"
+            what = "the list of chunks in its footer differs from the repository's index"
             self.report(PackDamagedError(name=name, what=what), harms=False)
 
     def _read_back(self, packs: Sequence[IndexedPack], table: ChunkTable) -> None:

@@ -138,7 +138,7 @@ def test_a_long_reason_keeps_the_error_at_its_end() -> None:
     assert len(finding.evidence) < 450
 
 
-@pytest.mark.parametrize(("machine", "fix"), [("ok", "CUDA graphs off"), ("FAILED", "mend the machine")])
+@pytest.mark.parametrize(("machine", "fix"), [("ok", "CUDA graphs off"), ("FAILED", "first fix the failure")])
 def test_no_feature_is_blamed_on_a_machine_that_has_failed(machine: str, fix: str) -> None:
     steps = [CheckStep("first", machine, group="machine"), CheckStep("later", "FAILED", group="graph")]
     assert fix in answers(["machine", "graph"], steps)["stacks"][0].fix
