@@ -3,6 +3,17 @@
  *
  * The driver can't abort such an operation once it has begun. So whatever may fail is done before, and an
  * operation whose copy has failed is never completed: the process would go on with wrong memory.
+ *
+ * Arenas get transparent huge pages by MADV_COLLAPSE (Linux 6.1), unless shmem_enabled is `deny`; older
+ * kernels need `advise` there. hugetlbfs is not used, because an arena must grow if the job has allocated
+ * more since `pin`. The grown part is copied unpinned, as is everything by a worker that replaces a dead
+ * worker.
+ *
+ * `pin` runs while the job runs. It retains the primary context of each of the process's GPUs, allocates the
+ * arenas on the GPU's NUMA node, of the size that nvidia-smi shows, and pins them. `checkpoint` calls
+ * cuCheckpointProcessCheckpoint, queues copies of 64 MiB on each GPU's stream, waits for all, and calls
+ * cuCheckpointOperationComplete. `restore` and `back` do the same the other way, with
+ * cuCheckpointProcessRestore.
  */
 #define _GNU_SOURCE
 #include "driver.h"

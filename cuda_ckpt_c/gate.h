@@ -4,6 +4,9 @@
  * with drivers 580 and 595), so none of its threads may run but the driver's own, which does the work. criu's
  * CUDA plugin does the same. Held threads are traced, and run when their tracer dies. So each has a pending
  * SIGSTOP, which it handles before anything else (kernel/signal.c, get_signal): the process then stops.
+ *
+ * If cw-gpu is killed, the take or restore starts another cw-gpu to resume the threads. cw-gpu cancels the
+ * pending signals with SIGCONT before it releases threads; any other SIGCONT cancels them too.
  */
 #ifndef CW_GATE_H
 #define CW_GATE_H

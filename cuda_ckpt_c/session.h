@@ -12,6 +12,11 @@
  *
  * A session resumes the processes that it locked. If it did not begin with `prepare`, it also resumes those
  * it finds locked: one session may replace another.
+ *
+ * A session leaves alone a process that `prepare` finds locked, or that refuses the lock with
+ * CUDA_ERROR_ILLEGAL_STATE. No call starts after its step's deadline, except the state query. That query
+ * always gets two seconds, or one hung call would make all processes look lost. A process that ends while it
+ * is resumed counts as lost.
  */
 #ifndef CW_SESSION_H
 #define CW_SESSION_H

@@ -35,7 +35,9 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
     carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):
-        raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")
+        raise ManifestDamagedError(
+            name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"
+        )
     for arena in reader.metadata.get("gpu", {}).get("arenas", ()):
         stream = reader.streams.get(wanted := stream_name(arena["pid"], arena["uuid"]))
         if stream is None or stream.size != arena["bytes"]:

@@ -3,6 +3,9 @@
 Each take keeps a file in /dev/shm that names its owner and the bytes that it claims. It holds a lock on that
 file, so other takes can tell when it has died and ignore its claim. There is no common lock, so a take that
 hangs holds up no other.
+
+The files are named `memory.*`. Takes that share a machine or cgroup use the smallest of their budgets for it.
+Five times a second, a take resizes its buffers to its share.
 """
 
 from __future__ import annotations

@@ -4,6 +4,13 @@ The source listens on each of its interfaces, and the destination opens connecti
 One is kept for control messages, which must not wait behind pages. Each of the others, a *lane*, has a thread
 at both ends. Reading, encrypting, sending and writing pages are one native call each for a whole batch,
 without the GIL. docs/internals/page-link.md has the format.
+
+The source listens on one address of each interface, and only until the destination has connected. Each
+interface has at least two lanes. A lane has buffers for two batches at each end, with huge pages where the
+kernel offers them. A free lane takes the next batch, and the processes' batches alternate, so all ranks are
+read and written at once. A batch is compressed while compression has lately saved more time on the wire than
+it cost. Waking a thread costs more than copying a packet, so a lane's reader sleeps until 1 MiB has arrived
+(SO_RCVLOWAT).
 """
 
 from __future__ import annotations
@@ -65,8 +72,8 @@ would add more to the pause than it saves.
 class PageStreamError(CwError):
     """The connection for the job's pages at {address} failed: {why}.
 
-    Fix: the destination must reach every TCP port of the source at that address; --interface selects
-    another one.
+    Fix: the destination must reach every TCP port of the source at that address; --interface selects another
+    network interface.
     """
 
     code = "page-link"
@@ -263,7 +270,9 @@ class PageStreamSender(_StreamEnd):
             ended.register(express, select.POLLRDHUP)
             ended.poll()
             code = express.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            self.fail(ConnectionError(os.strerror(code) if code else "the other end has closed it"))
+            self.fail(
+                ConnectionError(os.strerror(code) if code else "the other node has closed the connection")
+            )
 
     def probe(self) -> float:
         """Measure the rate to the migration's destination with data that does not compress, in bytes per
@@ -278,7 +287,10 @@ class PageStreamSender(_StreamEnd):
             alone, _ = self._measure([lane for lane in lanes if lane.address == address])
             if alone < _TOO_SLOW * best:
                 slow.add(address)
-                why = f"it carries {alone / 1e6:.0f} MB/s, and another interface {best / 1e6:.0f}"
+                why = (
+                    f"that interface carries only {alone / 1e6:.0f} MB/s, "
+                    f"and another carries {best / 1e6:.0f} MB/s"
+                )
                 self.notes.append(f"no pages are sent from {address}: {why}")
         self._use([lane for lane in lanes if lane.address not in slow])
         if lanes[0].connection.peer_revision >= 2:

@@ -3,6 +3,10 @@
 // NCCL always binds to the address that it saw first (its bootstrap.cc, net_socket.cc), and the unique ids of
 // a take contain their roots' addresses at that time. We translate both once the tree runs on another node,
 // and the first also while its NIC is dead.
+//
+// A connect is translated only if it goes to the root in the id being used, because nodes may have swapped
+// addresses. Calls from other code pass unchanged. A change between IPv4 and IPv6 is refused. A link-local
+// IPv6 address keeps its old interface index.
 #pragma once
 
 #include <string>

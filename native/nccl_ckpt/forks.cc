@@ -4,6 +4,17 @@
 //
 // A fork may come from a signal handler or beside other threads. So there is no lock and no allocation here,
 // and system calls are made directly: libc's wrappers are cancellation points, and other libraries hook them.
+//
+// We wrap socket and accept to recognise NCCL's sockets.
+//
+// Fork, exit and wait of Python, best of 15, on the stand-in and a busy virtual machine with two cores:
+//                                                            CWSNAP_FORK_KEEPS_GPU=1   without
+//   no CUDA, 3,000 descriptors                               1.8 ms                    1.8 ms
+//   no CUDA, 128 threads                                     5 ms                      7 ms
+//   CUDA, 1,500 mappings, 58 MiB of /dev/nvidiactl to copy   5 ms                      84 ms
+//   the same with 3,000 descriptors                          5 ms                      104 ms
+//   the same with 1 GiB pinned instead                       6 ms                      78 ms
+// The real driver's memory may be uncached, and slower to copy: `gpu-check --only workers` measures that.
 #include <dirent.h>
 #include <fcntl.h>
 #include <pthread.h>

@@ -1,6 +1,12 @@
 // Keeps a rank alive, and its collectives hanging, after a peer is lost, so that its weights can be rescued.
 // An aborted kernel ends as if it had succeeded, and the kernels behind it then run on wrong data
 // (pytorch#44411). Does nothing unless CWSNAP_SAME_STEP_WAIT_S is a positive number.
+//
+// The wait begins when the job would first see ncclRemoteError or ncclSystemError, or calls an abort that
+// must wait. The rank prints one line with the reason. An abort prints that line only after a second, and
+// goes on as soon as the GPU is idle. An abort synchronizes the context, so it also waits for other
+// communicators' kernels, and breaks a graph capture in another thread. Other errors, errors of a
+// communicator that is still being made, and errors that ncclGroupEnd returns are told at once.
 #pragma once
 
 #include "process.h"

@@ -1,5 +1,12 @@
 // Destroys and recreates the communicators in a take. Each step runs in its own thread. NCCL calls that wait
 // for peers run in a further thread, which is abandoned if they hang.
+//
+// An armed rank can't know whether its peers are down. So `resume` makes each new communicator beside the old
+// one, and keeps the old one if that fails. A peer whose DOWN waits for this rank starts its UP after 2 s
+// regardless. Such a rank may have used an id, so no id is kept: a take that is thawed after `prepare` leaves
+// an idle thread and a listening socket for each communicator. We close the listeners of a communicator that
+// was aborted while it waited for its peers, because a connection that nobody accepts would make every later
+// take fail.
 #include "take.h"
 
 #include <cstdio>

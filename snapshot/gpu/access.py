@@ -4,6 +4,11 @@ other jobs.
 A container has the device files of its own GPUs only. Slurm leaves all device files in place, but forbids
 those of other jobs in a cgroup. In both cases we ask the kernel whether access is allowed, since the device
 rules of cgroup version 2 are a BPF program, not a list that we could read.
+
+A helper joins the process's cgroups and calls access(2) on its /dev/nvidiaN. The driver is not called, and
+file owners and modes are not considered.
+
+Without /proc/driver/nvidia/gpus, a GPU's index in nvidia-smi is taken for its N.
 """
 
 from __future__ import annotations
@@ -126,7 +131,11 @@ def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
         printed, _ = helper.communicate(timeout=_LIMIT.total_seconds())
     except subprocess.TimeoutExpired as error:
         helper.kill()  # no wait: in a frozen cgroup of version 1 it can't even exit
-        raise NoInventoryError(why=f"nothing runs in the cgroup of pid {pid}; is it paused?") from error
+        raise NoInventoryError(
+            why=f"nothing runs in the cgroup of pid {pid}; is that cgroup frozen?"
+        ) from error
     if helper.returncode:
-        raise NoInventoryError(why=f"our helper in the cgroup of pid {pid} ended with {helper.returncode}")
+        raise NoInventoryError(
+            why=f"the GPU access check in the cgroup of pid {pid} exited with status {helper.returncode}"
+        )
     return [int(fd) for fd in printed.split()]

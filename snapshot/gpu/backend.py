@@ -24,7 +24,8 @@ if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
 class GpuStepFailedError(CwError):
     """The GPU state of the job could not be saved, and the job keeps running: the step "{step}" failed.
 
-    Fix: see the driver's answers; docs/guides/gpu.md says what it can't do.
+    Fix: read the driver's answers in this error's evidence. docs/guides/gpu.md lists what the driver can't
+    checkpoint.
     """
 
     code = "gpu-step-failed"
@@ -42,7 +43,8 @@ class GpuLostError(CwError):
 
 
 class GpuCopyLostError(GpuLostError):
-    """A copy of the job's GPU memory failed or was killed, and the driver can't abort one; the job is lost.
+    """A copy of the job's GPU memory failed or was killed, and the driver can't abort such a copy; the job is
+    lost.
 
     Fix: kill the job and restore it from its last snapshot. Takes without `gpu_custom_storage` make no such
     copy.
@@ -55,7 +57,7 @@ class GpuLockCrashedError(GpuLostError):
     """A process of the job died while the driver was locking it; the job is lost, and no snapshot was made.
 
     Fix: restore the job from its last snapshot. Users report that driver 610.57 crashes some programs at each
-    lock, so try another driver before you take it again.
+    lock, so try another driver before you take the job again.
     """
 
     code = "gpu-lock-crashed"
@@ -63,10 +65,11 @@ class GpuLockCrashedError(GpuLostError):
 
 class GpuStateRejectedError(GpuLostError):
     """The driver has rejected the GPU state that it had just saved; the job is lost. No snapshot was made,
-    because its restore would fail alike.
+    because its restore would fail in the same way.
 
-    Fix: kill the job and restore it from an earlier snapshot. Users report this of GPU memory that was
-    imported from another process: start the job with `cw-snapshot run --gpu`, which refuses such takes.
+    Fix: kill the job and restore it from an earlier snapshot. Users report this failure for GPU memory that
+    was imported from another process. Start the job with `cw-snapshot run --gpu`, so that such a take is
+    refused before it does harm.
     """
 
     code = "gpu-state-rejected"
@@ -75,7 +78,7 @@ class GpuStateRejectedError(GpuLostError):
 class GpuProcessStoppedError(CwError):
     """Somebody has stopped processes of the job; their GPU memory is restored once they continue.
 
-    Fix: `kill -CONT` them.
+    Fix: continue the stopped processes with `kill -CONT`.
     """
 
     code = "gpu-waits"
@@ -89,7 +92,7 @@ class DriverFeature(Enum):
 
     CHECKPOINTS = "its GPUs"
     """The driver can save a process's GPU state, and put it back on the same GPUs."""
-    OTHER_GPUS = "other GPUs than it had"
+    OTHER_GPUS = "other GPUs than the job had"
     """The driver can put a process's saved GPU state on other GPUs than those it was saved from."""
     CUSTOM_STORAGE = "GPUs from a snapshot that was taken with `gpu_custom_storage`"
     """The driver lets us copy a process's GPU memory ourselves."""
@@ -299,7 +302,8 @@ class AmdBackend(NoGpu):
     @classmethod
     def missing_support(cls, _: DriverFeature) -> tuple[str, str]:
         return (
-            "AMD's driver has no call that brings another process's GPU memory to the host: it hands it "
+            "AMD's driver has no call that brings another process's GPU memory to the host: "
+            "the driver hands that memory "
             "only to criu's amdgpu plugin, in the middle of a dump, and we load no plugin but ours",
             "take the job while it uses no GPU, or let it write checkpoints of its own",
         )

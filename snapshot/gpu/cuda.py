@@ -55,7 +55,7 @@ _REPORTED_CAUSES = {
     ("lock", _NOT_INITIALIZED): "a process that has called cuInit and has no context, such as a launcher",
     ("checkpoint", _OUT_OF_MEMORY): "a partitioned GPU (MIG)",
     ("checkpoint", _NOT_SUPPORTED): "drivers before 595 on arm64",
-    ("restore", _INVALID_VALUE): "imported GPU memory, and of a GPU without a replacement",
+    ("restore", _INVALID_VALUE): "imported GPU memory, and for a GPU without a replacement",
 }
 """What users have found behind a call's error (CUresult), where the error's name does not say it."""
 _QUERY_LIMIT = timedelta(seconds=60)
@@ -72,7 +72,7 @@ def describe(process: Mapping[str, Any]) -> str:
         stopped = ", stopped by a signal" if process["stopped"] else ""
 
         return f"pid {process['pid']}: {process['state']}{stopped}"
-    return f"pid {process['pid']}: {_failure(process)}; it is {process['state']}"
+    return f"pid {process['pid']}: {_failure(process)}; the process is {process['state']}"
 
 
 def _failure(process: Mapping[str, Any]) -> str:
@@ -81,9 +81,11 @@ def _failure(process: Mapping[str, Any]) -> str:
         "late": "did not return in time",
         "crashed": f"crashed (signal {process['result']})",
     }[process["outcome"]]
-    needs = f"; driver {process['needs_driver']} or newer can" if "needs_driver" in process else ""
+    needs = (
+        f"; driver {process['needs_driver']} or newer supports this call" if "needs_driver" in process else ""
+    )
     cause = _REPORTED_CAUSES.get((process["call"], process["result"]))
-    reported = f" (users report that of {cause})" if cause and process["outcome"] == "refused" else ""
+    reported = f" (users report this error for {cause})" if cause and process["outcome"] == "refused" else ""
     return f"{process['call']} {reason}{reported}{needs}"
 
 
@@ -158,7 +160,12 @@ class _ArenaGuard:
         assert self._process.stdout is not None
         with self._process.stdout as output:
             if not output.readline():
-                raise GpuStepFailedError(step="pin", evidence=["the guard of the arenas did not start"])
+                raise GpuStepFailedError(
+                    step="pin",
+                    evidence=[
+                        "cw-arena-guard, which protects the host's copy of the GPU memory, did not start"
+                    ],
+                )
         gpu_arenas.record(arenas, self._process.pid)
 
     def send(self, line: str) -> None:
@@ -264,9 +271,11 @@ class CudaBackend(GpuBackend):
             return "the driver does not report its version", fix
         if (version := answer["cuda"]) >= since:
             lacks = needs is DriverFeature.CUSTOM_STORAGE and not answer["custom_storage"]
-            return ("it lacks the custom storage calls", fix) if lacks else ("", "")
+            return ("the driver lacks the custom storage calls", fix) if lacks else ("", "")
         reason = (
-            f"its CUDA version is {version // 1000}.{version % 1000 // 10}" if version else "no libcuda.so.1"
+            f"the driver's CUDA version is {version // 1000}.{version % 1000 // 10}"
+            if version
+            else "no libcuda.so.1"
         )
         return reason, fix
 

@@ -108,11 +108,11 @@ def fix_for(child: ProcessInfo) -> str:
     if not has_library(child):
         return (
             "start the job with `run --gpu`, `resume-or-run --gpu` or `cw-standby --gpu`, whose library "
-            f"closes them in forked children, or use {_FORKSERVER_ADVICE}"
+            f"closes the GPU's device files in forked children, or use {_FORKSERVER_ADVICE}"
         )
     if _keeps_gpu(child):
         return f"start the job without {KEEP_GPU_VARIABLE}, or use {_FORKSERVER_ADVICE}"
     return (
-        f"use {_FORKSERVER_ADVICE}; restart a job that an older cw-snapshot has started. "
+        f"use {_FORKSERVER_ADVICE}. If an older cw-snapshot started the job, restart the job. "
         "docs/guides/gpu.md says what else a forked child keeps"
     )

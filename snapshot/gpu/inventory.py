@@ -2,6 +2,10 @@
 
 Both run in a separate process because the driver may hang. Each GPU is judged by itself, so that a failed one
 hides no other.
+
+If nvidia-smi fails as a whole, each GPU is queried by its index. An unhealthy GPU stays in the list, because
+the driver wants a replacement for it. Its UUID comes from /proc/driver/nvidia if need be, and its model from
+its neighbours.
 """
 
 from __future__ import annotations
@@ -351,7 +355,7 @@ def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str
 class GpuMemoryGoneError(CwError):
     """Other processes use the GPU memory that the job had. The job stays stopped and loses nothing.
 
-    Fix: free the GPUs, then resume the job with `cw-snapshot gpu-back JOB`. Or kill it and restore it on
+    Fix: free the GPUs, then resume the job with `cw-snapshot gpu-back JOB`. Or kill the job and restore it on
     other GPUs.
     """
 

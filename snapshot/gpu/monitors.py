@@ -51,7 +51,7 @@ class MonitorKeepsGpuError(CwError):
     """A process of the job uses NVML without CUDA, and did not close the GPUs' device files, which criu can't
     dump. The job runs on; nothing else was touched.
 
-    Fix: see each process.
+    Fix: follow the fix that is given for each process.
     """
 
     code = "monitor-keeps-gpu"
@@ -67,12 +67,14 @@ class _Obstacle:
     """How long it may take to go away by itself."""
 
 
-_NO_SOCKET = _Obstacle("it did not open them through an NVML that our library sees", _SOCKET_LIMIT)
-_SILENT = _Obstacle("our library in it does not answer", _SOCKET_LIMIT)
+_NO_SOCKET = _Obstacle(
+    "the files were not opened through an NVML that libcwnccl.so intercepts", _SOCKET_LIMIT
+)
+_SILENT = _Obstacle("libcwnccl.so in the process does not answer", _SOCKET_LIMIT)
 """Its socket goes with its last nvmlShutdown, so the next try may succeed."""
-_BUSY = _Obstacle("one of its NVML calls does not return", _CALL_LIMIT)
-_STOPPED = _Obstacle("it is stopped, so it can't shut NVML down")
-_FILES_LEFT = _Obstacle("they are still open after nvmlShutdown")
+_BUSY = _Obstacle("an NVML call of the process does not return", _CALL_LIMIT)
+_STOPPED = _Obstacle("the process is stopped, so it can't shut NVML down")
+_FILES_LEFT = _Obstacle("the device files are still open after nvmlShutdown")
 
 
 def switch_for(pid: int) -> str:
@@ -281,7 +283,9 @@ class TreeMonitors:
                 _raise_if_open(_wait_for(pids, _close_devices))
                 again = trees.stop(tree, limit, on_orphan=on_orphan)
                 tree = replace(again, stopped_before=tree.stopped_before)
-            _raise_if_open({member.pid: "it opens them again and again" for member in self._holders(tree)})
+            _raise_if_open(
+                {member.pid: "the process keeps reopening the device files" for member in self._holders(tree)}
+            )
         except BaseException:  # the caller resumes only those that it knows
             trees.resume(member for member in tree.members if member.pid not in known)
             raise

@@ -4,6 +4,9 @@ A page that parent and child have at the same address in the same frame has been
 is read, hashed and stored once, and comes back shared: criu fills it in before it forks the child again.
 Written to each process separately, such pages would multiply the job's memory (measured: a parent of 400 MiB
 with four workers, 431 MiB before and 2074 MiB after).
+
+The search runs after the pause, in the shadows. Only addresses at which both processes have pages are looked
+at, so a rank's own memory adds nothing. The kernel may move pages meanwhile, so two reads must agree.
 """
 
 from __future__ import annotations

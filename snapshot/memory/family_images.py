@@ -185,4 +185,8 @@ class FamilyPages:
         for origin, good in valid.items():
             if not good:
                 pid = self._memory[origin].pid
-                raise MemoryUnreadableError(pid=pid, address=0, why="its shadow died while it was read")
+                raise MemoryUnreadableError(
+                    pid=pid,
+                    address=0,
+                    why="the process's shadow (its copy-on-write fork) died during the read",
+                )

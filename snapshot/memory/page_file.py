@@ -14,7 +14,8 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 class MemoryUnreadableError(CwError):
     """Memory of process {pid} at {address:#x} could not be read: {why}.
 
-    Fix: take again; if it happens again, report it with `cw-snapshot show` of an earlier snapshot.
+    Fix: take again; if it happens again, report the error with the output of `cw-snapshot show` of an earlier
+    snapshot.
     """
 
     code = "memory-unreadable"

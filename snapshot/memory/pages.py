@@ -1,4 +1,14 @@
-"""Reading a process's private memory, and writing it into a restored process."""
+"""Reading a process's private memory, and writing it into a restored process.
+
+A restore writes with process_vm_writev, and through /proc/PID/mem only where a mapping is not writable. CPU
+seconds per GiB of new pages, in a VM with Linux 7.3:
+
+    process_vm_writev           0.55-0.7
+    MADV_POPULATE_WRITE first   0.8-0.9    the zeroed pages have left the cache when they are written
+    MADV_COLLAPSE first         0.6-0.8    the same
+    UFFDIO_COPY                 0.5        makes no huge pages, and needs a descriptor from each process
+    a copy onto huge pages      0.3        up to 1.8 if the VM's host must provide them first
+"""
 
 from __future__ import annotations
 
@@ -28,7 +38,7 @@ _ADDRESS_LIMIT = 1 << 62
 class PageWriteFailedError(CwError):
     """A page at {address:#x} could not be written into restored process {pid}: {why}.
 
-    Fix: `cw-snapshot doctor` shows whether this kernel allows forced writes to /proc/PID/mem.
+    Fix: run `cw-snapshot doctor`, which shows whether this kernel allows forced writes to /proc/PID/mem.
     """
 
     code = "pour-failed"
@@ -162,7 +172,11 @@ class ProcessPages:
         valid = self._still_valid()
         self.close()
         if not valid:
-            raise MemoryUnreadableError(pid=self._pid, address=0, why="its shadow died while it was read")
+            raise MemoryUnreadableError(
+                pid=self._pid,
+                address=0,
+                why="the process's shadow (its copy-on-write fork) died during the read",
+            )
 
     def close(self) -> None:
         self._memory.close()

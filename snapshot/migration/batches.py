@@ -136,7 +136,7 @@ def unpack_runs(data: Buffer) -> Runs:
 
 def _split(data: memoryview, sizes: Sequence[int]) -> list[memoryview]:
     if sum(sizes) != len(data):
-        raise ValueError("its sizes do not add up")
+        raise ValueError("the sizes in the data do not add up")
     return [data[begin:end] for begin, end in pairwise([0, *accumulate(sizes)])]
 
 
@@ -158,7 +158,7 @@ class BatchDecoder:
         try:
             version, kind, first, second = _HEAD.unpack_from(batch)
             if version != VERSION:
-                raise ValueError(f"its format is {version}, not {VERSION}")
+                raise ValueError(f"the data's format version is {version}, not {VERSION}")
             if kind == BatchKind.PAGES:
                 return _pages(first, second, batch[_HEAD.size :])
             return self._message(BatchKind(kind), first, second, batch[_HEAD.size :])
@@ -188,5 +188,5 @@ def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
         pieces.append((start, body[at : at + size]))
         at += size
     if at != table:
-        raise ValueError("its sizes do not add up")
+        raise ValueError("the sizes in the data do not add up")
     return PageBatch(ns_pid, pieces)

@@ -3,6 +3,10 @@
 The pre-copy is read from shadows, which are kept alive afterwards. If a process and its shadow still have the
 same physical page frame at an address, that page is unchanged, because a write would have copied it. This
 holds even if the job has called mmap, mremap, exec or fork meanwhile. Every other page counts as changed.
+
+A page that a child shares with its parent is sent once, also if the child was forked after the pre-copy. If
+the kernel moves that page during the pause, the page is sent again, and is no longer shared. Changed pages of
+code are read after the dump, because criu patches code for a moment.
 """
 
 from __future__ import annotations

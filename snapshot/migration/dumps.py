@@ -146,7 +146,9 @@ class FinalDump(_MigrationDump):
         self.drain.hand_over()
         self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
-            raise ShadowMakerFailedError(evidence=["criu did not hold the tasks"])
+            raise ShadowMakerFailedError(
+                evidence=["criu did not keep the job's processes stopped after the dump"]
+            )
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
 
     def _after_freeze(self) -> None:

@@ -2,6 +2,8 @@
 
 No tracer or guard is attached to the tree. Any process of its node can resume or kill it from the record's
 JSON alone, and doing so twice is harmless.
+
+The processes' CPU clocks show whether the tree has run meanwhile.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class TreeDisturbedError(CwError):
 class TreeLingersError(CwError):
     """Process {pid} was killed but has not exited. It will not run again; its connections stay blocked.
 
-    Fix: `ps -eo pid,stat,wchan` shows what it waits for, usually a file system that hangs.
+    Fix: `ps -eo pid,stat,wchan` shows what the process waits for, usually a file system that hangs.
     """
 
     code = "tree-lingers"

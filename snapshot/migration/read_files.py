@@ -66,7 +66,7 @@ def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
         if decision.act is FileAction.REFUSE:
             evidence = f"{decision.record.path}: {decision.why}"
             code = "file-differs" if decision.inode else "file-missing"
-            fix = "copy it there with its times (`rsync -a`)"
+            fix = "copy the file to the destination with its timestamps (`rsync -a`)"
             yield refusal(code, what, evidence, DRIVER_FIX if is_driver(decision.record.path) else fix)
 
 

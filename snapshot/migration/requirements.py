@@ -134,8 +134,11 @@ def check_target(
 def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
     yield from check_gpus(required, root)[1]
     if (names := required["rdma_devices"]) and "rdma_rails" not in required and rdma.available(root) is None:
-        what = "the names of the destination's RDMA devices can't be read; without the job's, the job is lost"
-        fix = f"compare them with {rdma.CLASS}/*/ibdev there"
+        what = (
+            "the names of the destination's RDMA devices can't be read; "
+            "if the destination lacks the names that the job uses, the job is lost"
+        )
+        fix = f"compare the job's device names with {rdma.CLASS}/*/ibdev on the destination"
         yield Finding("rdma-unchecked", Severity.WARNING, what, f"the job has {', '.join(names)}", fix)
 
 
@@ -145,13 +148,13 @@ def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     if "container" in required:  # its pages are not charged to our cgroup
         tight, pages = cgroups.machine(), required["charged_bytes"]
     if tight.headroom < (needed := pages + 2 * required["image_bytes"]):
-        what = "the tree does not fit into the destination's memory"
+        what = "the migrating processes do not fit into the destination's memory"
         yield Finding(
             "no-room",
             Severity.REFUSAL,
             what,
             f"{tight}; {needed >> 20} MiB needed",
-            "free memory there, or choose another node",
+            "free memory on the destination, or choose another node",
         )
     needs = headroom.TakeOverhead(required["processes"], 0, 0, required["image_bytes"])
     yield from headroom.check_image_space(
@@ -170,7 +173,7 @@ def _check_files(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 what,
                 f"{path}: {error.strerror}",
-                "install or mount it there",
+                "install or mount the file on the destination",
             )
     for held in required["held"]:
         with suppress(OSError):
@@ -182,5 +185,8 @@ def _check_files(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
                 what = "the job has locked a file that both nodes share; the destination can't lock it too"
                 yield Finding("file-lock", Severity.REFUSAL, what, evidence, _INSTEAD)
             elif required["boot"] == procfs.boot_id():
-                what = "both nodes share a kernel and a FIFO of the job, whose content would be doubled"
+                what = (
+                    "source and destination run on one kernel and share a FIFO of the job; "
+                    "the data in the FIFO would be duplicated"
+                )
                 yield Finding("shared-fifo", Severity.REFUSAL, what, evidence, _INSTEAD)

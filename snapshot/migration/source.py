@@ -51,8 +51,8 @@ _T = TypeVar("_T")
 class CopyLostError(CwError):
     """The job's memory could not be copied: {why}. The job keeps running where it was.
 
-    Fix: try again. During a migration, the source node needs room for a second copy of the memory that it
-    rewrites; `take --stop` and `restore --nodes` need none.
+    Fix: try again. During a migration, the source node needs room for a second copy of the memory that the
+    job rewrites. `take --stop` and `restore --nodes` need no such room.
     """
 
     code = "copy-lost"
@@ -158,7 +158,7 @@ class MigrationSource:
 
     @property
     def notes(self) -> list[Finding]:
-        what = "a process had no shadow, so its memory was sent during the pause"
+        what = "a process could not be forked for the pre-copy, so its memory was sent during the pause"
         return [
             *self._last.notes,
             *(Finding("no-shadow", Severity.WARNING, what, why) for why in self._first.without_shadow),
@@ -169,10 +169,10 @@ class MigrationSource:
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         """Inspect the tree and return the findings about it. Nothing is changed."""
-        what = "the job uses GPUs, and migrates live only when asked to"
+        what = "the job uses GPUs, and a live migration of GPU jobs must be requested explicitly"
         fix = "add --gpu"
         if self._first.container is None:  # --or-restart can't restart containers
-            fix += "; or --or-restart --gpu, to go by way of a snapshot"
+            fix += "; or add --or-restart --gpu to snapshot, stop and restore the job instead"
         found = (self._first if self._pre_copies else self._last).preflight(job)
         if self._pre_copies:
             found += ShadowBudget(self._first.tree, job, 0).migration_findings()
@@ -374,5 +374,6 @@ class MigrationSource:
             if cause := self._first.shadow_loss_cause(error):
                 raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error
             raise CopyLostError(
-                why="a process or its shadow died", evidence=[error.message.partition(";")[0]]
+                why="a process of the job, or its shadow (copy-on-write fork), died",
+                evidence=[error.message.partition(";")[0]],
             ) from error

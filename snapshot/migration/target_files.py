@@ -30,8 +30,8 @@ class FilesNotThereError(CwError):
     """{count} file(s) of the job are missing or different on the target node; the job keeps running where it
     was.
 
-    Fix: copy the files that the job only reads to the target, with their times (`rsync -a`). Keep those that
-    it writes on a file system that both nodes share.
+    Fix: copy the files that the job only reads to the target, with their timestamps (`rsync -a`). Keep the
+    files that the job writes on a file system that both nodes share.
     """
 
     code = "files-not-there"
@@ -140,7 +140,9 @@ class TargetFiles:
                     and locked_files.is_locked(record.path, self._root)
                 ):
                     return FileDecision(
-                        record, FileAction.REFUSE, "it differs, and a process there has locked it"
+                        record,
+                        FileAction.REFUSE,
+                        "the file differs, and a process on the target has locked it",
                     )
                 replaceable = bool(record.carried) and not shared
         decision = self._decide_like_restore(record, metadata)
@@ -152,7 +154,9 @@ class TargetFiles:
             decision.act is FileAction.USE and record.carried
         ):
             return replace(
-                decision, act=FileAction.REFUSE, why="its content differs from what the job has written"
+                decision,
+                act=FileAction.REFUSE,
+                why="the file's content differs from what the job has written",
             )
         return decision
 

@@ -36,7 +36,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 f"a {kind.upper()} port that the job listens on is in use here",
                 f"{local}, {_holder(kind, int(port))}",
-                "kill the process that holds it, or restore on another node",
+                "kill the process that holds the port, or restore on another node",
             )
         elif error == errno.EADDRNOTAVAIL:
             yield Finding(
@@ -44,7 +44,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 "the job uses an address that this machine does not have",
                 local.removesuffix(":0"),
-                "restore on the node that has it, or give this one the address",
+                "restore on the node that has the address, or add the address to this node",
             )
 
 

@@ -44,7 +44,7 @@ _NAME_LENGTH = 21
 class NetworkLockFailedError(CwError):
     """The connections of the job could not be blocked with nftables: {why}
 
-    Fix: the nft program and the kernel module nf_tables are needed; `cw-snapshot doctor` checks both.
+    Fix: install the nft program, and load the kernel module nf_tables; `cw-snapshot doctor` checks both.
     """
 
     code = "network-lock-failed"

@@ -29,8 +29,8 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
                 Severity.REFUSAL,
                 why,
                 f"{who} fd {descriptor.fd}",
-                "have the program use plain TCP: start a Go program with GODEBUG=multipathtcp=0, others "
-                "after `sysctl net.mptcp.enabled=0`",
+                "have the program use plain TCP: start a Go program with GODEBUG=multipathtcp=0, and "
+                "other programs after `sysctl net.mptcp.enabled=0`",
             )
 
 

@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 class RoutesFailedError(CwError):
     """The nftables table that redirects connections to migrated ranks could not be changed: {why}
 
-    Fix: nftables with nat is needed (kernel modules nft_nat, nft_ct and nf_conntrack), and a writable /run.
+    Fix: load the kernel modules nft_nat, nft_ct and nf_conntrack, and make sure that /run is writable.
     """
 
     code = "routes-failed"
@@ -273,7 +273,7 @@ def _as_socket_sees(wire: Flow) -> Flow:
     seen = real_addresses.across_nat(wire, incoming=True)
     if seen.to(wire.remote) != wire:
         raise real_addresses.UntraceableConnectionError(
-            flow=wire, why="it changes a port or the local address"
+            flow=wire, why="the NAT changes a port or the local address"
         )
     return seen
 

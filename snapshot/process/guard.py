@@ -3,6 +3,10 @@
 It follows the operation through the append-only file `guard` in the work folder (docs/internals/guard.md),
 and watches the other end of a pipe. The same program repairs a job immediately when criu has died
 (:func:`repair_job`), or when all our processes have (`doctor --fix`).
+
+If somebody else has taken the name of the work folders' parent, root adds a random suffix. Every
+`cw-snapshot-0*` that is a folder, root's and private counts, checked on its descriptor. Work folders directly
+in /dev/shm, as 0.1.0 made them, are repaired if root owns them and nobody else can write them.
 """
 
 from __future__ import annotations
@@ -48,8 +52,8 @@ class NoGuardError(CwError):
 
 
 class JobHarmedError(CwError):
-    """The job may have been harmed: cw-snapshot could not undo all that an interrupted take or restore did to
-    it.
+    """The job may have been harmed: cw-snapshot could not undo all the changes that an interrupted take or
+    restore made to the job's processes.
 
     Fix: watch the job; if it fails, restore it from its last snapshot.
     """
@@ -61,18 +65,18 @@ class JobHarmedError(CwError):
 class RepairKilledError(JobHarmedError):
     """The program that cleans up after a dead take or restore was itself killed ({how}).
 
-    Fix: `cw-snapshot doctor --fix` finishes the repair; until then the job may stay stopped.
+    Fix: run `cw-snapshot doctor --fix` to finish the repair; until then the job may stay stopped.
     """
 
     code = "repair-killed"
 
 
 class GuardTookOverError(CwError):
-    """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. Its guard
-    resumed the job; no snapshot was made.
+    """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. The guard
+    process resumed the job; no snapshot was made.
 
-    Fix: take again, and don't suspend the command (Ctrl-Z, a debugger) before the job runs. If nobody did,
-    check whether a disk or this machine hung.
+    Fix: take again, and don't suspend the command (Ctrl-Z, a debugger) before the job runs. If nobody
+    suspended the command, check whether a disk or this machine hung.
     """
 
     code = "guard-acted"
@@ -288,9 +292,9 @@ class Guard:
 
 
 class TreeBusyError(CwError):
-    """Another take is working on this tree, or on a part of it: {folder}.
+    """Another take is working on some or all of these processes: {folder}.
 
-    Fix: wait for it, then take again. Two takes would stop and change the same tasks.
+    Fix: wait until the other take has ended, then take again. Two takes would stop and change the same tasks.
     """
 
     code = "tree-busy"

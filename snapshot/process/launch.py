@@ -78,7 +78,7 @@ class UnknownUserError(CwError):
 class TasksNotStoppedError(CwError):
     """Restored processes ran or died before the restore was complete; the partly restored tree was removed.
 
-    Fix: report it with criu's log.
+    Fix: report this error with criu's log.
     """
 
     code = "tasks-not-stopped"

@@ -1,4 +1,8 @@
-"""The arenas of one restore: GPU memory that a take stored apart from the processes (take/arena_take.py)."""
+"""The arenas of one restore: GPU memory that a take stored apart from the processes (take/arena_take.py).
+
+The arenas are allocated and pinned once before any task exists, as a test and to place their pages. Each
+arena goes to the GPU that replaces the GPU of the take.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ class NoRoomForArenasError(RestoreRefusedError):
 class ArenasNotPinnedError(RestoreRefusedError):
     """The GPU driver could not prepare the copy of the job's memory to the GPUs; nothing was started.
 
-    Fix: see the driver's answers. The copy needs some hundred MiB free on each GPU, besides the job's memory.
+    Fix: read the driver's answers in this error's evidence. The copy needs a few hundred MiB free on each
+    GPU, besides the job's memory.
     """
 
     code = "arenas-not-pinned"

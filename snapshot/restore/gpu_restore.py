@@ -48,7 +48,7 @@ _POLL_SECONDS = 0.5
 class GpuNotRestoredError(CwError):
     """The job's GPU memory could not be restored to the GPUs; the partly restored tree was removed.
 
-    Fix: see the driver's answers; docs/guides/gpu.md says what it needs.
+    Fix: read the driver's answers in this error's evidence. docs/guides/gpu.md lists what a restore needs.
     """
 
     code = "gpu-not-restored"
@@ -66,10 +66,10 @@ class GpusDifferError(RestoreRefusedError):
 
 
 class RdmaDevicesDifferError(RestoreRefusedError):
-    """The job's RDMA devices are missing here, and NCCL keeps their names; nothing was started.
+    """The job's RDMA devices are missing here, and NCCL would look for them by name; nothing was started.
 
-    Fix: choose a node where the job gets devices of these names. If each pod gets others, as with SR-IOV,
-    share the node's devices among its pods instead, or start the job with our net plugin over RDMA
+    Fix: choose a node where the job gets devices of these names. If each pod gets different devices, as with
+    SR-IOV, share the node's devices among its pods instead. Or start the job with our net plugin over RDMA
     (docs/guides/gpu.md), which accepts other names.
     """
 
@@ -139,7 +139,10 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
         ]
         if own is None:
             used = sum(gpu.needed > 0 for gpu in node)
-            evidence.append(f"this older snapshot names all GPUs of its node; {used} held the job's memory")
+            evidence.append(
+                "an older release made this snapshot, which lists all GPUs of its node; "
+                f"{used} of those GPUs held the job's memory"
+            )
         raise GpusDifferError(evidence=evidence)
     _refuse_unfit(before, now, found)
     return found
@@ -181,7 +184,10 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
     :raises RdmaPortsMissingError: the ports are too few, or all down.
     """
     if here is None:
-        what = "this node's RDMA ports can't be read; if they are fewer than the job had, it may fail"
+        what = (
+            "this node's RDMA ports can't be read; if the node has fewer ports than the job had, "
+            "the job may fail"
+        )
         return [Finding("rdma-unchecked", Severity.WARNING, what, fix="compare `rdma link` on both nodes")]
     found = []
     for need in needs:
@@ -195,9 +201,9 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
         if len(fitting) < need["ports"] or not active:
             raise RdmaPortsMissingError(evidence=evidence)
         if active < need["active"]:
-            what = "fewer RDMA ports have a link than at the take; the job is slower until they have"
+            what = "fewer RDMA ports have a link than at the take; the job is slower until the links are back"
             found.append(
-                Finding("rdma-ports-down", Severity.WARNING, what, "; ".join(evidence), "repair them")
+                Finding("rdma-ports-down", Severity.WARNING, what, "; ".join(evidence), "repair the links")
             )
     return found
 
@@ -222,9 +228,14 @@ def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str,
         _check_rdma_devices(metadata.get("rdma_devices", ()), root)
     if pairs:
         evidence = ", ".join(f"{old} -> {new}" for old, new in pairs.items() if old != new)
-        found.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))
+        found.append(
+            Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
+        )
     if busy := [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]:
-        what = "other processes use GPUs that the job gets; it is slower there, and fails if they grow"
+        what = (
+            "other processes use GPUs that the job gets; the job will be slower, "
+            "and fails if those processes allocate more GPU memory"
+        )
         found.append(Finding("gpus-in-use", Severity.WARNING, what, ", ".join(busy), "see nvidia-smi there"))
     return pairs, found
 

@@ -42,9 +42,10 @@ _JOINED = ("ipc", "uts", "net", "cgroup", "pid")
 
 
 class PlaceholderUnusableError(CwError):
-    """The job can't be restored into the container of pid {pid}: {why}. Nothing of it runs.
+    """The job can't be restored into the container of pid {pid}: {why}. No process of the job runs.
 
-    Fix: start a new container whose command only waits (`sleep infinity`), and restore into that.
+    Fix: start a new container whose command only waits (`sleep infinity`), and restore into the new
+    container.
     """
 
     code = "placeholder-unusable"
@@ -56,7 +57,10 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
     container.
     """
     if (recorded := metadata.get("container")) and into is None:
-        what = "the job ran in a container; here it would have the node's files and no limits"
+        what = (
+            "the job ran in a container; here the job would see the node's files, "
+            "and run without the container's limits"
+        )
         fix = "start a container of the same image that only waits, then `restore SNAP --into CONTAINER`"
         return [
             refusal(
@@ -67,8 +71,11 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
             )
         ]
     if into is not None and not recorded:
-        what = "this snapshot was not taken from outside a container"
-        return [refusal("container", what, f"pid {into.pid}", "restore it without `--into`")]
+        what = (
+            "`--into` needs a snapshot of a container that was taken from the host, "
+            "and this snapshot is not of that kind"
+        )
+        return [refusal("container", what, f"pid {into.pid}", "restore the snapshot without `--into`")]
     return []
 
 
@@ -217,7 +224,10 @@ class ContainerTarget(RestoreTarget):
         ):
             evidence = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (recorded, now))
             yield refusal(
-                "image", "the container has another image", evidence, "start it from the old digest"
+                "image",
+                "the container has another image than at the take",
+                evidence,
+                "start the container from the image digest that the snapshot names",
             )
         yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)
 
@@ -267,7 +277,10 @@ class ContainerTarget(RestoreTarget):
                 if self._into.tether >= 0:
                     given["tether"] = [tether := kept(_copy_descriptor(process, self._into.tether))]
                     if not _is_tether(tether):
-                        why = f"its fd {self._into.tether} is not one of a pair of SOCK_SEQPACKET sockets"
+                        why = (
+                            f"that process's fd {self._into.tether} is not one end of a "
+                            "SOCK_SEQPACKET socket pair"
+                        )
                         raise PlaceholderUnusableError(pid=self._into.pid, why=why)
             yield given
 
@@ -283,7 +296,9 @@ class ContainerTarget(RestoreTarget):
             with self._step("banning symbolic links"):
                 symlink_ban.apply(started[0].init, ban=True)
                 if not mount_checks.has_container_root(started[0].init, self.root):
-                    raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
+                    raise PlaceholderUnusableError(
+                        pid=self._into.pid, why="the container's root folder has changed"
+                    )
         except BaseException:
             started[1].close()  # criu exits, and cw-init with it
             raise
@@ -299,9 +314,13 @@ class ContainerTarget(RestoreTarget):
         with self._step("joining its cgroups"):
             criu = launch.host_pid(launched.init, launched.command)
             if procfs.namespace(criu, "mnt") != procfs.namespace(launched.init, "mnt"):
-                raise PlaceholderUnusableError(pid=self._into.pid, why="criu has not entered its mounts")
+                raise PlaceholderUnusableError(
+                    pid=self._into.pid, why="criu has not entered the container's mount namespace"
+                )
             if self._inherits_label and lsm.label_of(criu) != self._label:
-                raise PlaceholderUnusableError(pid=self._into.pid, why="criu has another security label")
+                raise PlaceholderUnusableError(
+                    pid=self._into.pid, why="criu has another security label than the container"
+                )
             cgroups.join(self._into.pid, (launched.init, criu))
         session.answer(True)
 

@@ -248,7 +248,9 @@ class TreeRestore:
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
         if why := staging.obstacle:
-            self.notes.append(f"memory is copied in the pause, and forked processes stop sharing it: {why}")
+            self.notes.append(
+                f"memory is copied in the pause, and forked processes no longer share their pages: {why}"
+            )
         return staging
 
     @contextmanager

@@ -111,7 +111,10 @@ def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[s
             if core.HasField("thread_core"):
                 creds = core.thread_core.creds
                 for gid in {creds.gid, creds.egid, creds.sgid, creds.fsgid, *creds.groups} - groups:
-                    yield f"a process is in group {gid}, and {user.pw_name} is not (after `sg`, use it again)"
+                    yield (
+                        f"a process is in group {gid}, and {user.pw_name} is not (if you started the job "
+                        "under `sg`, restore it under `sg` too)"
+                    )
 
 
 def _descriptor_problems(folder: Path) -> Iterator[str]:
@@ -123,7 +126,7 @@ def _descriptor_problems(folder: Path) -> Iterator[str]:
             entry.id in deleted
             and stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode) not in _REMADE
         ):
-            yield f"{absolute(entry.reg.name)} is deleted, and no file, folder or FIFO"
+            yield f"{absolute(entry.reg.name)} is deleted, and was not a regular file, a folder or a FIFO"
 
 
 @contextmanager

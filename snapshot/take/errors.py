@@ -19,8 +19,8 @@ class TreeChangedError(CwError):
 
 
 class ShadowMakerFailedError(CwError):
-    """Making a shadow failed and left a process of the job modified; the process was repaired, and no
-    snapshot was made.
+    """Forking a process of the job for the snapshot failed, and left that process modified; the process was
+    repaired, and no snapshot was made.
 
     Fix: take again.
     """

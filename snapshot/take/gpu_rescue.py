@@ -29,7 +29,7 @@ class GpuHeldError(CwError):
     """The job's processes are being traced: by a debugger, or by our helper cw-gpu, which restores their GPU
     memory as soon as they can run.
 
-    Fix: `kill -CONT` those that are stopped, and wait.
+    Fix: continue the job's stopped processes with `kill -CONT`, and wait.
     """
 
     code = "gpu-held"
@@ -70,7 +70,9 @@ def restore_gpu_state(tree: Tree) -> list[int]:
 
 def _check_not_traced(pids: Sequence[int]) -> None:
     holders = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
-    if evidence := [f"pid {pid} is held by pid {holder}" for pid, holder in holders.items() if holder != "0"]:
+    if evidence := [
+        f"pid {pid} is traced by pid {holder}" for pid, holder in holders.items() if holder != "0"
+    ]:
         raise GpuHeldError(evidence=evidence)
 
 

@@ -72,7 +72,7 @@ class GpuPauseTimes(PauseTimes):
 def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     if own := gpu_access.may_open(pids, gpus):
         return own
-    raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} that the caller sees")
+    raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} GPUs that cw-snapshot sees")
 
 
 class GpuTreeTake(TreeTake):

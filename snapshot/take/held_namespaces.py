@@ -30,10 +30,10 @@ _OF_CONTAINERS = ("pid", "net", "uts", "ipc", "cgroup")
 
 
 class NamespaceChangedError(CwError):
-    """Process {pid} moved to another namespace ({kinds}) after the take had checked it. The job keeps
-    running.
+    """Process {pid} moved to another namespace ({kinds}) after the take had checked the process. The job
+    keeps running.
 
-    Fix: the job keeps changing namespaces; take it once it has finished starting.
+    Fix: the job keeps changing namespaces; take the job once it has finished starting.
     """
 
     code = "namespace-changed"

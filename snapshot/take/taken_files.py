@@ -1,5 +1,16 @@
 """Recording and copying the files and folders that a tree uses, before, during and after the pause of its
 take.
+
+criu's images say which files are open or mapped; nothing is taken from preflight. Right after the pause, the
+take reads temporary files through descriptors from the pause, samples files that the job only extends, and
+hashes files that the job writes in place. Mapped libraries are opened through /proc/PID/map_files, and
+checked against criu's size and build-id. All other files are hashed once the pages are stored. A digest
+counts only if identity, size and time are unchanged. A file that was opened by a name that is now deleted,
+like every named semaphore, is recorded under its remaining name (files/special/deleted_links.py).
+
+A hash from before the pause proves nothing: a write may be under way that set the time earlier. Neither do
+equal hashes from before and after: a flag may be set at the stop and cleared again. Reflinks are not used:
+making one writes the file back, which has no time limit in the pause.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class NoGpuDriverError(CwError):
-    """There is no nvidia-smi, so no driver that can be asked.
+    """nvidia-smi was not found, so the check can't query the GPU driver.
 
     Fix: run the check on a machine with NVIDIA's driver, with nvidia-smi on root's PATH. Give a container the
     GPUs, as with `--gpus all`.

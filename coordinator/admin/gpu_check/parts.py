@@ -1,4 +1,8 @@
-"""Parts of a take on their own, without criu: a failure then points at NCCL or at the driver."""
+"""Parts of a take on their own, without criu: a failure then points at NCCL or at the driver.
+
+After each call the check records the driver's state, memory, open devices, and memory that a fork would not
+copy (`dc`) or would wipe (`wf`).
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,7 @@ def _cut(ranks: NcclRanks) -> None:
         if told["step"] == "target" or told["step"] == "prepare":
             ranks.send(told["step"], told["values"])
         else:
-            raise StepFailedError("the ranks reached no cut")
+            raise StepFailedError("the ranks did not reach a point where all have made the same NCCL calls")
         time.sleep(POLL_SECONDS)
 
 
@@ -125,9 +129,11 @@ def hold(
     for name, call in (("to_host_gb_s", "checkpoint"), ("to_gpu_gb_s", "restore")):
         facts[name] = round(copied / 1e9 / max(gpu.seconds[call], 1e-6), 2)
     if facts["held"]["devices"]:
-        raise StepFailedError(f"held processes still have devices: {facts['held']['devices']}")
+        raise StepFailedError(
+            f"checkpointed processes still have device files open: {facts['held']['devices']}"
+        )
     if copied <= 0:
-        raise StepFailedError("no GPU memory became free while the processes were held")
+        raise StepFailedError("no GPU memory became free while the processes were checkpointed")
     facts["result"] = f"{facts['to_host_gb_s']:g} GB/s to the host, {facts['to_gpu_gb_s']:g} GB/s back"
 
 

@@ -12,13 +12,13 @@ Facts = dict[str, Any]
 PARTS = {
     "machine": "The machine",
     "takes": "Takes and restores",
-    "stacks": "Trainings as they are started",
+    "stacks": "Launchers, frameworks and monitors",
     "options": "Optional features",
     "nodes": "Several nodes",
 }
 _LONGEST_REASON = 400
 """Characters of a failed step's reason in a finding. check.json has all of it."""
-_NO_TAKES = "keep the jobs' own checkpoints"
+_NO_TAKES = "rely on the jobs' own checkpoints instead of snapshots"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ QUESTIONS = {
     "monitor": GpuQuestion(
         "stacks",
         "monitors of GPUs, such as wandb's",
-        "turn them off; for wandb, set WANDB_X_DISABLE_STATS=true",
+        "turn GPU monitors off; for wandb, set WANDB_X_DISABLE_STATS=true",
     ),
     "expandable": GpuQuestion("stacks", "expandable segments", "leave torch's `expandable_segments` off"),
     "graph": GpuQuestion("stacks", "CUDA graphs without NCCL calls", "turn your framework's CUDA graphs off"),
@@ -59,12 +59,14 @@ QUESTIONS = {
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
     # Nobody reports how the driver bears the last three, or it is reported to fail. A hang costs least here.
-    "other-gpu": GpuQuestion("takes", "a restore onto another GPU", "restore jobs only on the GPUs they had"),
+    "other-gpu": GpuQuestion(
+        "takes", "a restore onto another GPU", "restore jobs only on the GPUs that they ran on"
+    ),
     "libcuda": GpuQuestion(
         "stacks", "containers with their own libcuda", "use images whose CUDA is no newer than the driver's"
     ),
     "shared": GpuQuestion(
-        "stacks", "shared GPU memory is refused", "take no job that shares GPU memory outside NCCL"
+        "stacks", "shared GPU memory is refused", "don't take jobs that share GPU memory outside NCCL"
     ),
     AFTER: GpuQuestion(
         "machine", "nothing is left behind", "see `nvidia-smi`, and restart the node before it gets jobs"
@@ -102,7 +104,10 @@ def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list
         finding = _answer(group, [step for step in steps if step.group == group])
         # On such a machine a failure says nothing about the feature, so the feature's own fix would mislead.
         if machine_failed and group != BEFORE and finding.severity is Severity.REFUSAL:
-            finding = replace(finding, fix="mend the machine first, and run the check again")
+            finding = replace(
+                finding,
+                fix="first fix the failure that is listed under 'The machine', and run the check again",
+            )
         found[QUESTIONS[group].part].append(finding)
     return {part: findings for part, findings in found.items() if findings}
 

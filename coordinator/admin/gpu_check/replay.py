@@ -61,7 +61,7 @@ def run(python: str, device: str, evidence: Path, facts: Facts) -> None:
         logged = log.read_text(errors="replace")[-1000:]
         raise StepFailedError(outcome.get("rollback") or f"the trial failed: {logged}")
     if outcome["losses"] != outcome["undisturbed"]:
-        raise StepFailedError("the losses or weights differ from the undisturbed training's")
+        raise StepFailedError("the losses or weights differ from those of an uninterrupted run")
     facts["skipped_steps"] = list(map(len, outcome["skipped"]))
     if not all(facts["skipped_steps"]):
         raise StepFailedError("the replay skipped no step")

@@ -166,7 +166,9 @@ class StackSteps:
         self._jobs.use(training)
         facts["refusals"] = sorted(self._jobs.refusals())
         if _SHARED_CODE not in facts["refusals"]:  # no take follows: it would lose the job
-            raise StepFailedError("`take --plan` has not seen the import, so a take would lose such a job")
+            raise StepFailedError(
+                "`take --plan` has not noticed the imported GPU memory, so a take would lose such a job"
+            )
         self._jobs.take_refused()
 
     def _released(self, training: Training, release: Path, facts: Facts) -> None:

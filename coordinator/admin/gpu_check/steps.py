@@ -1,4 +1,12 @@
-"""The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md)."""
+"""The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md).
+
+Beyond their titles in questions.py: `gpu` also measures pinned and pageable copies, and the driver's calls
+alone with up to 16 GiB. `workers` checks that forked children see their parent's pinned memory, also after a
+restore. `checkpoint` saves while the next step is queued. `torch-nccl` runs two ranks on a single GPU if need
+be. In `same-step`, a new start stands in for the restore. `nodes` restores with the nodes swapped. `migrate`
+moves rank 0's node to the last of `--nodes`, and back. `bandwidth` uses RDMA if present, or what
+CWSNAP_NET_TRANSPORT says. `other-gpu` restores in a cgroup that allows another GPU.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +121,7 @@ class DriverSteps:
             facts[name] = {}
             self._jobs.take(one, facts[name])
         if unused := [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]:
-            raise StepFailedError(f"the take did without arenas: {unused[0]['evidence']}")
+            raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
         facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
 
     def _workers(self) -> None:
@@ -181,7 +189,9 @@ class DriverSteps:
         self._jobs.stop()
         facts["result"] = re.findall(r"error \d+ came after .*", log)[0]
         if (notices := log.count("can be rescued")) != 1:
-            raise StepFailedError(f"{notices} ranks said that they wait, and only the survivor should")
+            raise StepFailedError(
+                f"{notices} ranks logged that they wait for a rescue; only the surviving rank should"
+            )
 
     def _nodes(self) -> None:
         training = self._spread("nodes", self._options.nodes)

@@ -1,4 +1,7 @@
-"""Starting, watching, taking and restoring the check's jobs, through the command line."""
+"""Starting, watching, taking and restoring the check's jobs, through the command line.
+
+A refused take is repeated with `--force`, unless memory is short or shared.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +153,9 @@ class Trainings:
             time.sleep(0.2)
         right = training.losses
         if wrong := [t for t in told if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]:
-            raise StepFailedError(f"{len(wrong)} losses differ from the undisturbed training's: {wrong[:3]}")
+            raise StepFailedError(
+                f"{len(wrong)} losses differ from those of an uninterrupted run: {wrong[:3]}"
+            )
         self._sound = True
         return told
 
@@ -189,7 +194,7 @@ class Trainings:
         facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
         self.goes_on()
         if refused:
-            raise StepFailedError(f"it worked, but only with --force: {refused}")
+            raise StepFailedError(f"the take worked, but only with --force: {refused}")
 
     def take_refused(self) -> None:
         """See a take of the running job refused, and the job go on."""

@@ -97,7 +97,7 @@ class Verdicts:
             with limited(seconds):
                 work(facts)
         except LateError:
-            return f"not within {seconds:.0f} s (--limit)"
+            return f"the step did not finish within {seconds:.0f} s (--limit)"
         except CwError as error:
             return "\n".join([error.message, *error.evidence])
         except StepFailedError as error:

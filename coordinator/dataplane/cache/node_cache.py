@@ -2,6 +2,10 @@
 
 The agent and its workers use it at the same time; flock(2) on the folders keeps them apart. Nothing is
 synced, because every reader verifies what it gets.
+
+Writers hold a shared flock on their entry; an exclusive flock on the cache guards its limit. A writer adds to
+`.total` before it writes, so a kill can only leave the total too high. The files are counted anew when the
+total says that the cache is full, and once after an entry was opened or removed.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ def is_cacheable(name: str) -> bool:
 
 def _file_name(name: str, form: re.Pattern[str]) -> str:
     if not form.fullmatch(name):
-        raise UsageError(what=f"{name[:200]!r} can't name anything in a cache")
+        raise UsageError(what=f"{name[:200]!r} is not a valid name in a cache")
     return name.replace("/", "_")
 
 

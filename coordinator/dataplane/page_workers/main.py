@@ -1,6 +1,8 @@
 """The program of a page worker: it runs the one task that its parent sends.
 
 python -I -m cw_snapshot.coordinator.dataplane.page_workers.main FD PARENT
+
+A worker ignores SIGINT, SIGTERM and SIGHUP.
 """
 
 from __future__ import annotations

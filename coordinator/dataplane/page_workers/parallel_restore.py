@@ -1,4 +1,7 @@
-"""Restoring a tree's pages with page workers for its large streams."""
+"""Restoring a tree's pages with page workers for its large streams.
+
+Each worker gets a manifest of only its pages, their packs' entries, and the descriptors to write to.
+"""
 
 from __future__ import annotations
 

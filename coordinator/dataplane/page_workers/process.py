@@ -2,6 +2,11 @@
 
 A worker is a new program and not a fork, because its parent has threads, and descriptors such as locks and
 the guard's pipe that must close when the parent dies. It inherits only those that it is given.
+
+With an AWS role, each worker fetches its own credentials, and the workers of all nodes do so in the same
+second. The parent has shown that the address works, so a worker retries that fetch, and its first request,
+for all of the address's `patience`. Only in a restore from the nodes' caches does a worker give up after 10
+s.
 """
 
 from __future__ import annotations
@@ -43,8 +48,8 @@ _EXIT_SECONDS = 1.0
 class PageWorkerDiedError(CwError):
     """The worker process for {stream} (pid {pid}) {how}.
 
-    Fix: if the kernel's log shows that it ran out of memory, lower `--limit-memory`. Otherwise try again;
-    the setting `page_worker_size: 0` does without such processes.
+    Fix: if the kernel's log shows that the worker ran out of memory, lower `--limit-memory`. Otherwise try
+    again; the setting `page_worker_size: 0` turns these worker processes off.
     """
 
     code = "page-worker-died"

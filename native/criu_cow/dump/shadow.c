@@ -1,3 +1,15 @@
+/* The shadow maker. criu holds all threads of each task. We run system calls in the task through a stub
+ * `syscall; jmp .` at the start of a private executable mapping, traced by system call stops, with all
+ * signals blocked and the seccomp filter suspended:
+ *
+ * 1. clone(CLONE_VM | CLONE_FILES), exit signal 0: the middle, which shares the memory.
+ * 2. In the middle, clone(CLONE_FILES): the shadow, which copies the page tables.
+ * 3. In the shadow: setsid, close_range(0, ~0, CLOSE_RANGE_UNSHARE), a page of its own with a pause() loop,
+ *    and the name cw-shadow. From outside: oom_score_adj 1000.
+ * 4. In the middle exit, and in the task wait4(middle, __WALL). No child and no zombie is left, and the
+ *    shadow has become a child of cw-init.
+ * 5. The task's text, registers and mask are put back, and the shadow's text.
+ */
 #define _GNU_SOURCE
 #include "shadow.h"
 

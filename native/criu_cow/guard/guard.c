@@ -11,6 +11,10 @@
  * process that wakes up later reads "acted" on stdout. The guard logs to FILE, or to stdout.
  *
  * Exit status: 0 nothing was left or all is repaired, 1 the job may have been harmed, 2 failed.
+ *
+ * A command that was interrupted before it named a `root` has started nothing, and is left alone. From a
+ * stopped or silent command we take the job by shutting down its sockets to criu. A stopped criu is
+ * continued, so that it can abort.
  */
 #define _GNU_SOURCE
 #include "../base/connections.h"

@@ -21,6 +21,10 @@
  * while it finds that process, and else kills the next, which is the job. An exiting process can get out of its
  * sight with all memory still charged: when a reader holds that memory (fs/proc/base.c, mem_rw), and on kernels
  * that hide exiting tasks from a cgroup's scan (Linux commit a72f73c4dd9b).
+ *
+ * `free` serves the shadows of CUDA processes, which hold the only host copy of their GPU memory. Pages that
+ * forked processes share, pieces under 256 KiB, other processes' shadows and a migration's shadows stay to
+ * the end.
  */
 #define _GNU_SOURCE
 #include "../base/arch.h"

@@ -23,6 +23,8 @@
  *   init PID          pid of cw-init in the caller's pid namespace
  *   started PID       pid of the job root or of criu, as seen inside
  *   error ERRNO WHAT  instead of started
+ *
+ * After the root's end, an apparent shadow that is not stopped is killed after 5 s.
  */
 #define _GNU_SOURCE
 #include "init_container.h"

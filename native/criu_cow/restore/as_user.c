@@ -8,6 +8,9 @@
  *     UID GID CAPABILITIES GROUP...
  *     a new folder of root's with a random name, for deleted files that the user can't recreate; or empty
  *     the name of each socket and deleted file, which criu also opens
+ *
+ * We remove the file `as-user`; if it is still there at post-restore, the restore fails. What the owner can't
+ * chown to becomes the owner's. A migration's sockets are set aside and published as the owner, too.
  */
 #define _GNU_SOURCE
 #include "../base/interpose.h"

@@ -1,5 +1,9 @@
 // Puts our wrappers in front of the driver's functions that share GPU memory, however the job reaches them:
 // by linking, by dlsym (lookup.h) or by cuGetProcAddress.
+//
+// cuGetProcAddress chooses a variant by the caller's version of CUDA. For a version above 13.5 we also ask
+// for 13.5's variant, and wrap the function only if both are the same. To support a new CUDA, compare its
+// cuda.h with the list in hooks.cc, and raise kKnownCudaVersion.
 #pragma once
 
 namespace cwsnap::driver {

@@ -1,5 +1,8 @@
 // Our dlsym. Preloading reaches only code that links a function. NCCL, the CUDA runtime, JAX and every user
 // of ctypes look functions up in a library's handle instead, so our dlsym gives them our wrappers.
+//
+// Our dlsym also serves programs that open NCCL by name. RTLD_NEXT, RTLD_DEFAULT and dlerror keep their
+// meaning.
 #pragma once
 
 namespace cwsnap {

@@ -1,5 +1,8 @@
 // The addresses by which a program calls NVML through us: exported names, answers of dlsym, and the entries of
 // nvidia-smi's private table.
+//
+// The exported names are those of nvml.h 13.5; dlsym may find any `nvml` name. A take refuses a program that
+// links a newer function.
 #pragma once
 
 #include <string>

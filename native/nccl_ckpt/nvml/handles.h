@@ -1,4 +1,13 @@
 // Keeps a program's NVML handles valid across our nvmlShutdown and nvmlInit, which may be on another node.
+//
+// A device means the GPU with the same index; if the node has none, calls return NVML_ERROR_GPU_IS_LOST. So a
+// job that sees all GPUs of a node and is restored on others of them keeps watching the old indexes. Counters
+// such as energy are those of the new GPU. A UUID, bus id or serial number that the process has looked up
+// before still finds that device, unless a GPU here has this name.
+//
+// An event set is made anew with its registrations, and events in between are lost. MIG devices and
+// instances, units, system event sets and nvmlEventSetWait_v3 can't be made again: takes are refused until
+// the last nvmlShutdown.
 #pragma once
 
 #include <list>

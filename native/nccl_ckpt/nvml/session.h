@@ -1,5 +1,10 @@
 // A process's use of NVML: it counts nvmlInit and nvmlShutdown, shuts NVML down for a take or a fork, and
 // initializes it again in the program's next call (docs/internals/monitors.md).
+//
+// Before libc's fork we wait up to 2 s for other threads' calls, and shut NVML down in the parent. So the
+// child inherits no device file, and both can use their handles, at the cost of an nvmlInit each. vfork and
+// posix_spawn are not affected. A take refuses a child that has inherited an initialized NVML. If nvmlInit
+// fails, the program's call returns that error, and its next call tries again.
 #pragma once
 
 #include <sys/types.h>

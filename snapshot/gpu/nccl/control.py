@@ -74,7 +74,7 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
             )
         ):
             return {name: answer[name] for name in fields}
-    raise ValueError("its answer is not that of a libcwnccl.so which this version knows")
+    raise ValueError("this version of cw-snapshot does not understand the answer of the job's libcwnccl.so")
 
 
 def settings_of(status: NcclStatus) -> Mapping[str, str]:

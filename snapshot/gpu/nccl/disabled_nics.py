@@ -27,9 +27,9 @@ _LOOPBACK = struct.pack("=BxHiII", socket.AF_UNSPEC, 0, 1, 0, 0)
 
 
 class NicMarkError(CwError):
-    """The kernel refuses to change the mark of {nic}: {why}
+    """The kernel refuses to change the mark that takes {nic} out of use: {why}
 
-    Fix: it takes CAP_NET_ADMIN, and Linux 5.5 or newer.
+    Fix: run the command with CAP_NET_ADMIN, on Linux 5.5 or newer.
     """
 
     code = "nic-mark"

@@ -145,7 +145,7 @@ def rdma_rails(pid: int) -> tuple[list[str], str] | None:
     try:
         return [str(rail["nic"]) for rail in answer["nics"]], str(answer["hca"]).replace("\0", "")
     except (KeyError, TypeError):
-        raise PluginSilentError(pid=pid, why="its answer does not list its rails") from None
+        raise PluginSilentError(pid=pid, why="the plugin's answer does not list its rails (NICs)") from None
 
 
 def _exchange(
@@ -156,7 +156,7 @@ def _exchange(
         if os.fstat(namespace).st_ino != Path("/proc/thread-self/ns/net").stat().st_ino:
             setns(namespace)
     except OSError as error:
-        raise OSError(error.errno, "its network namespace can't be entered") from None
+        raise OSError(error.errno, "the process's network namespace can't be entered") from None
     finally:
         os.close(namespace)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
@@ -193,7 +193,7 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
         piece, end, _ = connection.recv(1 << 16).partition(b"\n")
         data += piece
         if len(data) > _MAX_ANSWER_BYTES:
-            raise ValueError(f"it sent more than {_MAX_ANSWER_BYTES >> 20} MiB")
+            raise ValueError(f"the plugin sent more than {_MAX_ANSWER_BYTES >> 20} MiB")
         if end or not piece:
             return bytes(data)
     raise TimeoutError("timed out")
@@ -204,7 +204,7 @@ def parse_answer(line: bytes) -> dict[str, Any]:
 
     :raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's.
     """
-    too_deep = ValueError(f"it sent JSON nested more than {_MAX_ANSWER_DEPTH} deep")
+    too_deep = ValueError(f"the plugin sent JSON nested more than {_MAX_ANSWER_DEPTH} deep")
     try:
         answer = json.loads(line)
     except RecursionError:
@@ -212,7 +212,7 @@ def parse_answer(line: bytes) -> dict[str, Any]:
     except ValueError:
         answer = None
     if not isinstance(answer, dict):
-        raise ValueError("what it sent is not a JSON object")
+        raise ValueError("the plugin's answer is not a JSON object")
     level: list[Any] = [answer]
     for _ in range(_MAX_ANSWER_DEPTH):
         inside = (item for one in level for item in (one.values() if isinstance(one, dict) else one))

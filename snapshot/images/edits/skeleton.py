@@ -47,8 +47,8 @@ class PidTakenError(CwError):
 class StrayTasksError(CwError):
     """criu restored some processes outside the job's tree; the partly restored tree was removed.
 
-    Fix: this happens to children that the job's root had started before it left their session. Start the
-    job with `cw-snapshot run`.
+    Fix: start the job with `cw-snapshot run`. This error occurs if the job's root process started children
+    and then left their session.
     """
 
     code = "stray-tasks"
@@ -179,7 +179,9 @@ def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
         (core,) = images.load(path, "core", "core_entry")
         registers = core.thread_info.gpregs
         if registers.ax != _U64 - errno.EINTR:
-            raise ImageDamagedError(path=path, why="its system call was not interrupted")
+            raise ImageDamagedError(
+                path=path, why="the thread's registers show no interrupted system call to restart"
+            )
         registers.ax = registers.orig_ax
         registers.ip -= 2
         images.store(path, [core])

@@ -85,17 +85,21 @@ class CriuExport:
         """
         if (size := platform_info.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
             raise NotExportableError(
-                why=f"its pages have {size} bytes", advice="export it on a machine with that page size"
+                why=f"the snapshot's pages have {size} bytes",
+                advice="export the snapshot on a machine with that page size",
             )
         if any(name.startswith("image/sve-") for name in streams):
             raise NotExportableError(
-                why="criu would lose the SVE registers that its threads were using",
-                advice="restore it with `cw-snapshot restore`",
+                why="criu would lose the SVE registers that the job's threads were using",
+                advice="restore the snapshot with `cw-snapshot restore`",
             )
         if "arenas" in self._metadata.get("gpu", {}):
             raise NotExportableError(
-                why="its GPU memory is not in criu's images",
-                advice="restore it with `cw-snapshot restore`, or take the job without `gpu_custom_storage`",
+                why="the job's GPU memory is not in criu's images",
+                advice=(
+                    "restore the snapshot with `cw-snapshot restore`, "
+                    "or take the job without `gpu_custom_storage`"
+                ),
             )
         carried = (f for f in (*self._files, *self._old) if f.carried)
         places = {f.carried: self._folder / CARRIED / carried_name(f) for f in carried}
@@ -126,17 +130,18 @@ class CriuExport:
         if pids := orphans.misparented_by_plain_criu(folder):
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
-                advice="restore it with `cw-snapshot restore`",
+                advice="restore the snapshot with `cw-snapshot restore`",
             )
         if log_pipe.is_watched_by_epoll(folder, metadata.get(access_modes.GIVEN, ())):
             raise NotExportableError(
-                why="the job watches its stdout with epoll, and plain criu would make that a file",
-                advice="restore it with `cw-snapshot restore`",
+                why="the job watches its stdout with epoll, and plain criu would turn stdout into a file",
+                advice="restore the snapshot with `cw-snapshot restore`",
             )
         kernel_s = for_plain_criu(folder)
         if late := [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]:
             raise NotExportableError(
-                why=f"criu can't open {late[0]} again", advice="restore it with `cw-snapshot restore`"
+                why=f"criu can't open {late[0]} again",
+                advice="restore the snapshot with `cw-snapshot restore`",
             )
         grows = {f.path for f in primary_records(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})

@@ -3,6 +3,8 @@
 A take leaves private pages out of criu's images, and our restore writes them itself. Here they are put where
 criu looks for them: `pages-ID.img` has the bytes of all pages that `pagemap-PID.img` lists as present, in the
 order of that list (criu/pagemap.c).
+
+The images hold pages of zeros only where a mapped file's content would otherwise show.
 """
 
 from __future__ import annotations

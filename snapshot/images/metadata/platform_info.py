@@ -132,9 +132,11 @@ def check_seccomp() -> Iterator[Finding]:
         yield Finding(
             "seccomp",
             Severity.REFUSAL,
-            "cw-snapshot runs under a seccomp filter, so the kernel won't let it take jobs",
+            "cw-snapshot runs under a seccomp filter, "
+            "so the kernel won't let cw-snapshot dump a job's processes",
             f"/proc/{os.getpid()}/status Seccomp: {mode}",
-            "run it without one (Docker, podman: --security-opt seccomp=unconfined; Kubernetes: "
+            "run cw-snapshot without a seccomp filter (Docker, podman: --security-opt seccomp=unconfined; "
+            "Kubernetes: "
             "seccompProfile Unconfined; systemd: no SystemCallFilter= or setting that implies a filter)",
         )
 
@@ -164,9 +166,10 @@ def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding(
             "container",
             Severity.REFUSAL,
-            "the job ran in a container; here it would get the host's files and none of its limits",
+            "the job ran in a container; here the job would see the host's files, "
+            "and run without the container's limits",
             f"taken in {recorded.get('node', 'a container')}",
-            f"restore it inside a container of the same image, with {namespaces.REQUIRED_PRIVILEGES}",
+            f"restore the job inside a container of the same image, with {namespaces.REQUIRED_PRIVILEGES}",
         )
 
 
@@ -181,24 +184,33 @@ def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> I
         return
     if page_size(recorded) != str(procfs.PAGE_SIZE):
         evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
-        yield refusal("page-size", "this kernel has another page size", evidence)
+        yield refusal("page-size", "this kernel's page size differs from the snapshot's", evidence)
     lacking = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
     if accepted := sorted(lacking.intersection(ignored)):
-        what = "this processor lacks instructions of `ignore_cpu_flags`; a job that uses them dies of SIGILL"
+        what = (
+            "this processor lacks instructions that the setting `ignore_cpu_flags` lists; "
+            "if the job uses them, it dies of SIGILL"
+        )
         yield Finding(IGNORED_FLAGS_CODE, Severity.WARNING, what, " ".join(accepted))
     if missing := sorted(lacking.difference(ignored)):
-        what = "this processor lacks instructions that the job may use; it would die of SIGILL"
+        what = "this processor lacks instructions that the job may use; the job would die of SIGILL"
         fix = (
-            "restore on a node of the same kind. To risk that death, at once or hours later, give this node "
+            "restore on a node of the same kind. To restore anyway, "
+            "and risk a SIGILL at once or hours later, give this node "
             f"the setting `ignore_cpu_flags: {','.join(missing)}`. "
-            "docs/reference/platforms.md says how to start jobs for unlike nodes"
+            "docs/reference/platforms.md says how to start jobs for nodes with different CPUs"
         )
         yield Finding("cpu-features", Severity.REFUSAL, what, " ".join(missing), fix)
     elif recorded.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
         evidence = f"{recorded['sve_bits']} bits at the take, {architecture.sve_bits()} here"
-        yield refusal("cpu-features", "this processor's SVE vectors have another length", evidence)
+        yield refusal(
+            "cpu-features", "this processor's SVE vectors have another length than at the take", evidence
+        )
     elif "paca" in cpu_instructions() - set(recorded["instructions"]):
-        what = "this processor authenticates return addresses, and those on the job's stacks are unsigned"
+        what = (
+            "this processor authenticates return addresses, "
+            "and the return addresses on the job's stacks are unsigned"
+        )
         yield refusal("cpu-features", what, "paca")
 
 
@@ -219,7 +231,7 @@ def check_compatibility(
             Finding(
                 "criu-older",
                 Severity.REFUSAL,
-                "the snapshot was made by a newer criu, whose images this one can't read",
+                "the snapshot was made by a newer criu, whose images this node's criu can't read",
                 f"made by criu {recorded['criu']}, this is {criu.version_text}",
                 f"install criu {'.'.join(map(str, made_by[:2]))} or newer",
             )

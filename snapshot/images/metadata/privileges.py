@@ -116,6 +116,8 @@ def needed_by_images(folder: Path, owner: int) -> list[str]:
 
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
     """Return a take's warnings about privileges of the job that a restore will grant only with `--trust`."""
-    what = "the job has more rights than its owner, or other users' files: a restore may need consent"
+    what = (
+        "the job has more privileges than its owner, or has other users' files: a restore may need `--trust`"
+    )
     lines = [*needed_by_images(folder, owner), *needed_by_files(carried, owner)]
     return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

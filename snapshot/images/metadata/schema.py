@@ -233,12 +233,12 @@ def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
     if fault := _check_shape(dict(metadata), _TREE, "its tree"):
         return fault
     if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):
-        return MetadataProblem("its tree's schema and container contradict each other")
+        return MetadataProblem("the tree's schema version contradicts its container record")
     if not metadata["processes"]:
-        return MetadataProblem("its tree has no processes")
+        return MetadataProblem("the tree's metadata lists no processes")
     gpu = metadata.get("gpu", {})
     if {one["pid"] for one in gpu.get("arenas", ())} - {one["pid"] for one in gpu.get("processes", ())}:
-        return MetadataProblem("its tree has GPU memory of a process that uses no GPU")
+        return MetadataProblem("the tree's metadata lists GPU memory of a process that uses no GPU")
     return None
 
 

@@ -40,7 +40,7 @@ class TooManyProcessesError(CwError):
     """The job has grown to {found} processes, more than the {room} that the take had made room for; the job
     keeps running.
 
-    Fix: the job keeps growing; take it once it has started its processes.
+    Fix: take the job again once it has started all its processes.
     """
 
     code = "too-many-processes"

@@ -18,11 +18,11 @@ from cw_snapshot.snapshot.native import program
 
 
 class ShadowDiedError(CwError):
-    """The shadow of process {pid} died before all its pages were read; the snapshot is lost, but the job
-    keeps running.
+    """The shadow (copy-on-write fork) of process {pid} died before all its pages were read; the snapshot is
+    lost, but the job keeps running.
 
-    Fix: shadows die first when memory runs short: take again with more headroom, or with
-    `--stop`, which needs none.
+    Fix: the kernel kills shadows first when memory runs short. Take again with more free memory, or with
+    `--stop`, which needs no extra memory.
     """
 
     code = "shadow-died"

@@ -36,11 +36,11 @@ _SHORTEST_WAIT = 0.005
 
 
 class MemoryShortError(CwError):
-    """The memory left to the job ran short while its pages were read, so the shadows were dropped before the
-    kernel had to kill a process; the snapshot is lost, but the job keeps running.
+    """The job came close to its memory limit while the take read its pages. The take dropped its shadows
+    (copy-on-write forks) to prevent an OOM kill; the snapshot is lost, but the job keeps running.
 
-    Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
-    memory.
+    Fix: raise the job's memory limit, take when the job writes less, or take with `--stop`, which needs no
+    extra memory.
     """
 
     code = "memory-short"
@@ -48,11 +48,11 @@ class MemoryShortError(CwError):
 
 
 class ShadowKilledForMemoryError(CwError):
-    """The job's memory ran out while its pages were read, and the kernel killed a shadow; the snapshot is
-    lost, but the job keeps running.
+    """The job's memory ran out while its pages were read, and the kernel killed a shadow (the take's
+    copy-on-write fork of a process); the snapshot is lost, but the job keeps running.
 
-    Fix: raise the limit, take when the job writes less, or take with `--stop`, which needs no extra
-    memory.
+    Fix: raise the job's memory limit, take when the job writes less, or take with `--stop`, which needs no
+    extra memory.
     """
 
     code = "shadow-killed-for-memory"

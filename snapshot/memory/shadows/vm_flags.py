@@ -47,10 +47,10 @@ criu dumps such mappings differently, so its images can't be corrected afterward
 
 
 class MappingChangedError(CwError):
-    """A mapping of the job changed between preflight and the stop in a way that its shadow does not reflect;
-    the snapshot is lost, but the job keeps running.
+    """A memory mapping of the job changed just before the pause, and the take's copy-on-write fork has no
+    true copy of that mapping; the snapshot is lost, but the job keeps running.
 
-    Fix: the job keeps making mappings that a fork does not copy; take it once it has finished starting.
+    Fix: the job keeps making mappings that a fork does not copy; take the job once it has finished starting.
     """
 
     code = "mapping-changed"
@@ -144,7 +144,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
         if text is None and (vma.start, vma.end) in saved:
             continue
         if text is None:
-            lost.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the copy lacks it")
+            lost.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the forked copy lacks this mapping")
             continue
         names = set(text.split())
         lost += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]

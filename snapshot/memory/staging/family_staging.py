@@ -94,7 +94,9 @@ class StagedFamily:
         self._staged = Ranges.union([m.remapped for m in self._members.values()])
         self._filed = Ranges.union([m.left for m in self._members.values()])
         if (self._staged | self._filed) - self._addresses:
-            raise images.ImageDamagedError(path=folder / FOLDER, why="it lacks pages of a member")
+            raise images.ImageDamagedError(
+                path=folder / FOLDER, why="the image lacks pages that forked processes share"
+            )
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
         """Return the mappings that the restoring criu must create in itself to hold the pages that the job's
@@ -125,7 +127,7 @@ class StagedFamily:
         starts, sizes = runs.astype(np.int64).T
         ends = np.cumsum(self._addresses.ends - self._addresses.starts)
         if len(runs) and starts[-1] + sizes[-1] > self._addresses.bytes:
-            raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lists too few pages")
+            raise images.ImageDamagedError(path=self._folder / FOLDER, why="the image lists too few pages")
         shifts = self._addresses.ends - ends
         first, last = (at + shifts[ends.searchsorted(at, "right")] for at in (starts, starts + sizes - 1))
         return Ranges.between(first, last + 1) & self._addresses

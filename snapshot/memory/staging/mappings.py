@@ -1,5 +1,8 @@
 """Laying out staging mappings: anonymous mappings in a restoring criu that each hold the pages of one address
 range of a job's process, until that process is forked and moves them into place with mremap(2).
+
+A staging mapping has margins, so a mapping of the job that has grown or merged is still one piece of it. It
+has the job's MAP_NORESERVE, huge page advice and alignment.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ def why_unavailable(criu: Criu) -> str:
     we have tested, and the freedom to map far more address space than there is memory.
     """
     if criu.version[:2] > _NEWEST_CRIU:
-        return f"remapping is not tested with criu {criu.version_text}"
+        return f"moving pages into place with mremap is not tested with criu {criu.version_text}"
     if int(Path("/proc/sys/vm/overcommit_memory").read_text()) == _STRICT_OVERCOMMIT:
         return "vm.overcommit_memory is 2"
     for name in ("RLIMIT_AS", "RLIMIT_DATA", "RLIMIT_FSIZE"):

@@ -1,7 +1,9 @@
 """Planning how restored processes take over, by mremap(2), the pages that we wrote into criu's memory before
 it forked them, and marking those mappings in criu's images.
 
-docs/internals/remapping.md lists the behaviour of criu that this relies on.
+criu passes an entry's offset to mmap and uses the address that comes back, so the offset names our step. criu
+skips an entry that is in place already (vma_remap); such an entry pads the premapped area, so that huge pages
+survive both moves.
 """
 
 from __future__ import annotations

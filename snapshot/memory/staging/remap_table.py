@@ -28,9 +28,9 @@ maps the table before its size is known. Unused rows cost no memory.
 
 
 class RemapFailedError(CwError):
-    """The restored processes could not take over their pre-copied memory: {why}. They never ran.
+    """The restored processes could not take over their pre-copied memory: {why}. The processes never ran.
 
-    Fix: check that the machine has enough memory; if it has, report it with criu's log.
+    Fix: check that the machine has enough memory; if it has, report this error with criu's log.
     """
 
     code = "adoption-failed"
@@ -114,7 +114,7 @@ class RemapTable:
 
     def publish(self) -> None:
         if self._count >= _MOST_ROWS:
-            raise RemapFailedError(why=f"it is scattered over {self._count} pieces")
+            raise RemapFailedError(why=f"the memory is scattered over {self._count} pieces")
         os.ftruncate(self.fd, (_MOST_ROWS if self._count else 1) * _ROW_BYTES)
         with open(self.fd, "wb", closefd=False) as file:
             file.seek((1 + self._published) * _ROW_BYTES)
@@ -145,4 +145,4 @@ class RemapTable:
                 why=os.strerror(error), evidence=[f"pid {pid}: {RemapStep(kind).name} of {size} bytes"]
             )
         if complete and settled != self._tasks:
-            raise RemapFailedError(why=f"only {settled} of {self._tasks} did so")
+            raise RemapFailedError(why=f"only {settled} of {self._tasks} processes took over their memory")

@@ -40,9 +40,10 @@ them (:func:`view_rules`).
 
 
 class TranslationFailedError(CwError):
-    """The table that redirects old addresses to the new ones could not be created: {why}
+    """The nftables table that redirects the job's old addresses to its new addresses could not be created:
+    {why}
 
-    Fix: nftables with nat is needed (kernel modules nft_nat and nf_conntrack).
+    Fix: install nftables, and load the kernel modules nft_nat and nf_conntrack.
     """
 
     code = "translation-failed"

@@ -32,7 +32,8 @@ class UntraceableConnectionError(CwError):
     """The connection from {flow.local}:{flow.local_port} to {flow.remote}:{flow.remote_port} can't be
     followed through this node's NAT: {why}.
 
-    Fix: exempt it from the NAT rule that `conntrack -L` shows, or wait until the job has closed it.
+    Fix: exempt the connection from the NAT rule that `conntrack -L` shows, or wait until the job has closed
+    the connection.
     """
 
     code = "untraceable-connection"

@@ -115,7 +115,7 @@ class TreeAddresses:
             entries = entries | {key: to for key, to in self._entries.items() if key[2] == BIND}
         with _as_unavailable(), _locked_root() as root, ExitStack() as held:
             if (table := _open_table(root, held)) is None:
-                raise UnavailableError("somebody has removed our BPF programs")
+                raise UnavailableError("somebody has removed cw-snapshot's BPF programs")
             for key, address in entries.items() - self._entries.items():
                 self._put(table, key, address)
             for key in self._entries.keys() - entries.keys():
@@ -242,6 +242,7 @@ def _as_unavailable() -> Iterator[None]:
 def limits_note(error: UnavailableError) -> str:
     """Say what a job lacks on a node without this translation."""
     return (
-        f"the job can't bind its earlier address here, or reach new ports of a migrated rank: {error}. "
-        "docs/internals/routes.md names what that needs"
+        "the job can't bind the address that it had on its earlier node, "
+        f"or reach new ports of a migrated rank: {error}. "
+        "docs/internals/routes.md lists what the node needs to translate addresses"
     )

@@ -50,7 +50,8 @@ def reserve(table: str, redirects: Iterable[Redirect], here: Collection[str]) ->
         # Without ports, the failure only leaves earlier ones reserved.
         if ports:
             raise NotReservedError(
-                f"a new listener, such as NCCL's after a take, may get a port that leads to another node: "
+                "a new listener, such as NCCL's after a take, "
+                "may get a port that is redirected to another node: "
                 f"{error}. Add {_format(ports).strip()} to this node's net.ipv4.ip_local_reserved_ports"
             ) from error
 

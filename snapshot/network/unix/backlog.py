@@ -40,11 +40,11 @@ _POLL = timedelta(microseconds=200)
 
 
 class NotAcceptedError(CwError):
-    """The job does not accept a unix connection in which data may wait. No snapshot can hold that data; the
-    job keeps running.
+    """A unix connection waits in the queue of one of the job's listeners, and may contain data. No snapshot
+    can hold that data; the job keeps running.
 
-    Fix: `ss -xl` shows the listener's queue; take the job when it accepts. On one machine and without
-    `--stop`, a larger `--max-pause` (setting `max_pause`) gives it more time.
+    Fix: `ss -xl` shows the listener's queue; take the job when it accepts connections. On one machine and
+    without `--stop`, a larger `--max-pause` (setting `max_pause`) gives the job more time to accept.
     """
 
     code = "not-accepted"

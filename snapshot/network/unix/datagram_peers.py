@@ -80,8 +80,8 @@ def reconnect(
                     thread.submit(_connect, end, name, creds, root).result()
             except OSError as error:
                 notes.append(
-                    f"{diag.name_text(name)} can't be reached ({error.strerror}): what the job sends there "
-                    "fails until it connects again"
+                    f"{diag.name_text(name)} can't be reached ({error.strerror}): what the job sends to "
+                    "that socket fails until the job connects again"
                 )
     return sorted(set(notes))
 
@@ -100,7 +100,7 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
         end.connect(name)  # in the socket's own network namespace; it has no permissions (unix(7))
         return
     if not (path := diag.path_of(name)).startswith("/"):
-        raise OSError(0, "its name is relative to a folder that we don't know")
+        raise OSError(0, "the socket's path is relative to an unknown folder")
     roots.act_as(creds.fsuid, creds.fsgid, creds.groups)
     _limit_capabilities(creds.cap_eff)
     with open_path(resolve(path, root), root) as collector:

@@ -68,19 +68,26 @@ def finding_for(one: ExternalConnection) -> Finding | None:
         return None
     if one.stdio:
         return refuse(
-            "it is stdin, stdout or stderr",
-            "start the job with `cw-snapshot run`, or redirect them to files or pipes",
+            "the connection is stdin, stdout or stderr",
+            "start the job with `cw-snapshot run`, or redirect the job's stdin, "
+            "stdout and stderr to files or pipes",
         )
     if not (name or end.name):
         return refuse(
-            "it is one of a socket pair, which the job could not open again",
-            "close it before the take, or start the other process as part of the job",
+            "the socket is one end of a socket pair, which the job could not open again",
+            "have the job close the socket before the take, or start the other process as part of the job",
         )
     if one.descriptors_in_flight:
-        return refuse("descriptors wait in it", "let the job receive them before the take")
+        return refuse(
+            "passed file descriptors wait in the socket",
+            "let the job receive the descriptors before the take",
+        )
     if _RECONNECTING.fullmatch(name) and not (end.unread or end.unsent):
         return None
-    what = "a unix connection to a process outside the job: after a restore the job finds it closed"
+    what = (
+        "the job has a unix connection to a process outside the job: "
+        "after a restore that connection is closed"
+    )
     fix = "make sure that the job reconnects and survives SIGPIPE, or start the other process as part of it"
     return Finding(CLOSED, Severity.WARNING, what, evidence, fix, target=target)
 
@@ -125,9 +132,9 @@ def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Findi
             yield Finding(
                 REFUSED,
                 Severity.REFUSAL,
-                f"{_NOT_DUMPABLE}: it was made in another network namespace",
+                f"{_NOT_DUMPABLE}: the socket was made in another network namespace",
                 f"{process.who} fd {fd} -> socket:[{inode}]",
-                "close it before the take",
+                "have the job close the socket before the take",
                 target=f"socket:[{inode}]",
             )
 

@@ -20,7 +20,7 @@ class DescriptorsCrossError(CwError):
     """Two processes of the job were sending each other descriptors at the same instant. criu would restore
     other files in their place.
 
-    Fix: take the job again, at a time when one of them has received what the other has sent.
+    Fix: take the job again, at a time when one of the two processes has received what the other has sent.
     """
 
     code = "descriptors-cross"

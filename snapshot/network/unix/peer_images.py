@@ -124,7 +124,9 @@ def _leave_unconnected(usk: Any, end: diag.UnixSocket, peer_name: bytes) -> list
     """Prepare the image of a socket that comes back without a peer, and warn if the job will notice."""
     found = []
     if end.peer and not (peer_name or end.name):
-        what = "one of a socket pair is outside the job: after a restore the job finds it closed"
+        what = (
+            "one end of a socket pair is outside the job: after a restore the job finds the connection closed"
+        )
         found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{end.inode}]"))
     if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
         _clear_name(usk)

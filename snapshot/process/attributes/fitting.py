@@ -20,20 +20,22 @@ and idle (linux/ioprio.h).
 """
 _WARNINGS = {
     "cpu-affinity": (
-        "the job has pinned its threads to more CPUs than it gets here, so they may all run on any of them",
-        "give it as many CPUs as it had",
+        "the job has pinned its threads to more CPUs than it gets here, "
+        "so each thread may now run on any of the job's CPUs",
+        "give the job as many CPUs as it had",
     ),
     "numa-policy": (
-        "the job's NUMA policy names nodes that have no counterpart here, so it is dropped",
-        "give it CPUs and memory on as many NUMA nodes as it had",
+        "the job's NUMA policy names NUMA nodes that have no counterpart here, so the policy is dropped",
+        "give the job CPUs and memory on as many NUMA nodes as it had",
     ),
     "numa-policy-sve": (
-        "with SVE a restore places the job's pages by its NUMA policy, but can't set the policy again",
-        "start the restore under the same `numactl`",
+        "the job uses SVE, so the restore places existing pages by the job's NUMA policy, "
+        "but can't set that policy for new pages",
+        "start the restore under the same `numactl` options as the job",
     ),
     "io-priority": (
         "a restore does not grant real-time I/O priority",
-        "set it again with `ionice -c 1 -p PID`",
+        "set the I/O priority again with `ionice -c 1 -p PID`",
     ),
 }
 
@@ -96,7 +98,7 @@ class _TuningFitter:
         """
         if self._cpus is None:
             self.dropped["cpu-affinity"] = (
-                f"pinned to CPUs {_format_id_list(used)}; here it has {_format_id_list(new.cpus)}"
+                f"pinned to CPUs {_format_id_list(used)}; here the job has CPUs {_format_id_list(new.cpus)}"
             )
 
     def process(self, process: ProcessTuning) -> ProcessTuning:
@@ -122,8 +124,10 @@ class _TuningFitter:
         if policy.nodes == self._old.nodes:
             return replace(policy, nodes=self._new.nodes)
         cpus_on, memory_on = _format_id_list(self._new.cpu_nodes), _format_id_list(self._new.nodes)
-        here = f"here it has CPUs on {cpus_on} and memory on {memory_on}"
-        self.dropped.setdefault("numa-policy", f"pid {pid} names {_format_id_list(policy.nodes)}; {here}")
+        here = f"here the job has CPUs on NUMA nodes {cpus_on} and memory on {memory_on}"
+        self.dropped.setdefault(
+            "numa-policy", f"the policy of pid {pid} names NUMA nodes {_format_id_list(policy.nodes)}; {here}"
+        )
         return None
 
 

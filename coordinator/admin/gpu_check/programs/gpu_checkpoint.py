@@ -80,7 +80,7 @@ def check(writer: Writer, reader: Reader) -> None:
     saved = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
     statistics.copy_(numbers[3])
     optimizer.step()
-    assert not gate.opened, "the host has waited for the GPU"
+    assert not gate.opened, "saving the checkpoint made the host wait for the GPU"
     assert not saved.done()
     gate.open()
     saved.result()

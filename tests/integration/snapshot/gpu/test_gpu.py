@@ -106,7 +106,7 @@ def test_a_driver_that_can_not_restore_is_refused_by_the_plan(monkeypatch: pytes
     assert planned(monkeypatch, gpu("a"), gpu("b")) == []
     with pytest.raises(GpuDriverTooOldError, match="other GPUs") as refused:
         planned(monkeypatch, gpu("x"), gpu("y"))
-    assert (refused.value.exit_code, refused.value.evidence) == (3, ["its CUDA version is 12.8"])
+    assert (refused.value.exit_code, refused.value.evidence) == (3, ["the driver's CUDA version is 12.8"])
     assert "580" in refused.value.fix
     monkeypatch.setenv("FAKE_CUDA_VERSION", "12040")
     with pytest.raises(GpuDriverTooOldError, match="its GPUs"):

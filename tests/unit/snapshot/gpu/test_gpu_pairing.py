@@ -63,8 +63,8 @@ def test_pairs(metadata: dict[str, Any], now: list[GpuDevice], expected: str) ->
         (taken("aB", "aB"), here("xy"), "the job had: H100, L4"),
         (taken("ab", "ab", a=50), here("ab", a=10), "a: 51200 MiB are needed"),
         (taken("ab", "ab", a=50, b=50), here("xy", y=10), "y: 51200 MiB are needed"),
-        (taken("abcd", c=20), here("xy"), "older snapshot names all GPUs of its node; 1 held"),
-        (taken("abcd", a=5, c=20), here("x"), "2 held"),
+        (taken("abcd", c=20), here("xy"), "lists all GPUs of its node; 1 of those GPUs held"),
+        (taken("abcd", a=5, c=20), here("x"), "2 of those GPUs held"),
         (taken("ab"), [], "may open: none"),
     ],
 )

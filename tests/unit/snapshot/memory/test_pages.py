@@ -109,7 +109,7 @@ def test_saved_pages_take_the_place_of_what_is_there() -> None:
 def test_what_was_read_from_a_dead_shadow_does_not_count() -> None:
     area = Area(1)
     pages = ProcessPages(os.getpid(), [(area.start, area.end)], still_valid=lambda: False)
-    with pytest.raises(MemoryUnreadableError, match="its shadow died"):
+    with pytest.raises(MemoryUnreadableError, match="died during the read"):
         pages.finish()
 
 

@@ -59,5 +59,5 @@ def test_damage_raises_nothing_else(pages: bool, at: int, new: bytes, cut: int) 
 
 
 def test_another_version_is_refused() -> None:
-    with pytest.raises(BatchDamagedError, match="format is 2"):
+    with pytest.raises(BatchDamagedError, match="format version is 2"):
         BatchDecoder().unpack(memoryview(b"\2" + packed(ControlMessage(BatchKind.RUNS, []))[0][1:]))

@@ -71,7 +71,7 @@ def test_a_stack_begins_below_its_hidden_guard(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ({}, "lacks it"),
+        ({}, "lacks this mapping"),
         ({(START, END): "rd wr gd"}, "gd differs"),
         ({(START, END): "rd wr ht"}, "ht differs"),
         ({(START, END): "rd wr wf"}, "wiped"),
