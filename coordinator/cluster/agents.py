@@ -36,13 +36,14 @@ waiting for the other nodes' answers.
 _WITNESSES = 5
 _TLS_FAILURES = {
     "Hostname Verification|is not in peer certificate": "its certificate is another node's",
-    "certificate has expired": "its certificate has expired, or its authority has",
+    "certificate has expired": "its certificate has expired, or its authority's certificate has",
     "certificate is not yet valid": "its certificate is not valid yet, by this machine's clock",
     "unsupported certificate purpose": "its certificate is not for a server",
     "CERTIFICATE_VERIFY_FAILED": "its certificate is from an authority that this machine does not trust",
     # In TLS 1.3 a client has finished its handshake before the server checks it, and gRPC sends no alert.
     "^failed to connect(?!.*(andshake|remote host)).*(Socket closed|reset by peer|Broken pipe)|ALERT_": (
-        "it hangs up on this machine's certificate; it may trust another authority, or have a wrong clock"
+        "it closes the connection on seeing this machine's certificate; it may trust another "
+        "authority, or have a wrong clock"
     ),
 }
 """Patterns in gRPC's text about a failed call, and what each says about the agent."""
@@ -51,7 +52,7 @@ _TLS_FAILURES = {
 class NoClusterError(CwError):
     """This command needs a cluster file, and none is configured.
 
-    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file. `cw-snapshot cluster init` begins a new cluster, and
+    Fix: set CW_SNAPSHOT_CLUSTER to a cluster file. `cw-snapshot cluster init` sets up a new cluster, and
     `cw-snapshot lab up` prints a lab's file.
     """
 
@@ -62,7 +63,7 @@ class NoClusterError(CwError):
 class NodeUnknownError(CwError):
     """The cluster has no node {node}; it has {nodes}.
 
-    Fix: name one of these. If the node was added later, copy the newer cluster file to this machine.
+    Fix: name one of these nodes. If the node was added later, copy the newer cluster file to this machine.
     """
 
     code = "node-unknown"
@@ -85,7 +86,7 @@ class NodeCertificateError(NodeUnreachableError):
     """Node {node} answers at {address}, but TLS fails: {why}.
 
     Fix: compare that address and the node's ca.pem, node.pem and node.key with those that `cw-snapshot
-    cluster issue` has made for it; see docs/guides/cluster.md.
+    cluster issue` has made for the node; see docs/guides/cluster.md.
 
     As with any agent that can't be asked, the node's jobs may still run.
     """

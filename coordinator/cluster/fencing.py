@@ -2,6 +2,9 @@
 
 A node keeps for each job a fence: the highest epoch with which a command has started, restored, migrated or
 ended the job, or has asked about it before doing so. It refuses lower ones. Takes don't raise it.
+
+`stop` must work while another command has the job, so it takes `JOB.lock` only for a moment, to get an epoch.
+If the job is busy, `stop` sends no epoch, and ends whatever runs under that id.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class RecordUnconfirmedError(CwError):
-    """The cluster's store is away, and the nodes don't confirm this machine's last record of job {job}.
+    """The cluster store is unreachable, and the nodes don't confirm this machine's last record of job {job}.
 
-    Fix: bring the store back, or use the machine that has last started, restored or migrated the job.
+    Fix: bring the cluster store back, or use the machine that has last started, restored or migrated the job.
     """
 
     code = "record-unconfirmed"
@@ -65,7 +68,9 @@ def doubt_about_copy(
     }
     if not others:
         return None
-    why = f"{', '.join(sorted(others))}: another command has had the job since"
+    why = (
+        f"{', '.join(sorted(others))}: another command has changed the job since this machine read its record"
+    )
     return RecordUnconfirmedError(job=job.id, evidence=[outage.message, why])
 
 
@@ -88,5 +93,5 @@ def trees_of_copy(
 
     if not (gone := [tree for tree, facts in trees.items() if not is_plain(facts)]):
         return trees
-    why = f"it no longer runs on {', '.join(dict.fromkeys(job.nodes[tree] for tree in gone))}"
+    why = f"the job no longer runs on {', '.join(dict.fromkeys(job.nodes[tree] for tree in gone))}"
     return trees | dict.fromkeys(gone, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why]))

@@ -55,7 +55,10 @@ def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
     """Keep a warning in the record of a job that was rolled back after a refused replay. Its restored hooks
     know nothing of that, and what they have refused once, they will probably refuse again.
     """
-    what, fix = "its last replay was refused", "remove the cause, and check with `drill --same-step`"
+    what, fix = (
+        "its last same-step replay was refused",
+        "remove the cause, and check with `drill --same-step`",
+    )
     refused = Finding(_REFUSED, Severity.WARNING, what, why, fix)
     jobs.update(job, start_findings=[*job.start_findings, refused.to_json()])
 
@@ -120,7 +123,10 @@ def _check_replicas(job: ClusterJob, cluster: Cluster, step: int) -> None:
     states = _unobstructed_states(job, cluster, {"step": step, "whole": False})
     ranks = _live_ranks(job, states)
     if alone := unmirrored_rank(ranks):
-        why = f"the only copy of the journal of rank {alone.rank} is there too; it has most of the ranks"
+        why = (
+            f"the only copy of the journal of rank {alone.rank} is on that rank's own node, which has most "
+            "of the ranks"
+        )
         raise _NotReadyError(alone.node, why)
     if all_groups_span_nodes(ranks):
         return

@@ -24,7 +24,7 @@ class MigrationUndecidedError(CwError):
     """A migration of job {job} was interrupted, and only {nodes} can say whether it was committed. The job
     stays paused until there is an answer.
 
-    Fix: bring back the agent there; the job then resumes by itself. If you know that the node is dead:
+    Fix: bring back the agent on that node; the job then resumes by itself. If you know that the node is dead:
     `cw-snapshot settle {job} --assume-dead {node}`.
     """
 

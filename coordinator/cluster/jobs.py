@@ -71,9 +71,10 @@ class ClusterJobRunsError(CwError):
 
 
 class JobMayRunError(CwError):
-    """Job {job} has ended on {ended}. It may still run on {silent}: no answer from there.
+    """Job {job} has ended on {ended}. It may still run on {silent}, where no agent answers.
 
-    Fix: bring these nodes back and stop the job again. Name those you know are dead with --assume-dead NODE.
+    Fix: bring these nodes back and stop the job again. Name each node that you know to be dead with
+    --assume-dead NODE.
     """
 
     code = "job-may-run"
@@ -436,7 +437,9 @@ def start(
     if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
         environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
     if request.nproc_per_node is not None and is_torchrun(request.command):
-        raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
+        raise UsageError(
+            what="--nproc-per-node starts the ranks by itself; with torchrun, give it to torchrun instead"
+        )
     if request.lease:
         leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):

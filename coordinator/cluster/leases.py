@@ -1,4 +1,8 @@
-"""Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md)."""
+"""Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md).
+
+A job that already runs gets a lease in three steps: the witnesses admit the lease, each tree gets a guard,
+and the lease is marked complete. Until then the lease proves nothing, and each step can be repeated.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +59,10 @@ class TooFewWitnessesError(CwError):
 
 
 class LeaseHeldError(CwError):
-    """Another start or restore of job {job} holds its lease, and may be running.
+    """Another start or restore of job {job} holds the job's lease, and may be running.
 
-    Fix: `cw-snapshot stop {job}` ends it. If its nodes are dead, try again when the lease has run out.
+    Fix: `cw-snapshot stop {job}` ends that copy of the job. If that copy's nodes are dead, try again when the
+    lease has run out.
     """
 
     code = "lease-held"
@@ -346,7 +351,9 @@ def _ended_guards(
     vacant = _vacant_nodes(quorum, [holders[guard].node for guard in live.keys() - gone], restore)
     gone |= {guard for guard, held in holders.items() if held.node in vacant}
     if others := live.keys() - gone:
-        evidence = [f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left" for g in others]
+        evidence = [
+            f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left of its lease" for g in others
+        ]
         raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))
     return gone
 

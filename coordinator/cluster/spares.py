@@ -4,6 +4,14 @@ Two rules keep two jobs off one spare. A command holds `spares/NODE` in the clus
 its end, and asks again whether the node is idle once it has the hold. And a node that a job's record names is
 no spare while a command changes that job. The second also covers `run` and `restore`, which write the record
 before any tree exists, and the nodes of a recovery's own survivors.
+
+A command that was stopped for 10 s has lost its holds. So a restore checks them before PLAN, FETCH and GO,
+and a migration before OPEN, its last moment outside the pause. A command that fails after such a loss drains
+no node. Two jobs can still meet on a node if a command is stopped between its last check and the node's
+record of the tree, is cut off from the cluster store alone, or is a stopped `run` or `restore`.
+
+The nodes of a killed recovery are only chosen last: no record tells a job that waits for a second try from a
+job that has been given up.
 """
 
 from __future__ import annotations
@@ -211,7 +219,7 @@ class NodeReplacement:
         return new
 
     def _too_few_named(self, old: Sequence[str], unfit: Mapping[str, str]) -> NoSpareError:
-        needed = f"one is needed for each of {', '.join(old)}"
+        needed = f"one spare is needed for each of {', '.join(old)}"
         return NoSpareError(job=self._job.id, evidence=[needed, *reasons_by_node(unfit)])
 
     def _hold(self, nodes: Sequence[str], must_be_idle: Sequence[str], holds: ExitStack) -> dict[str, str]:

@@ -43,6 +43,9 @@ def findings(
         elif not is_too_old(answer):
             raise answer
         elif request.strict or request.gpu:  # only then is there something that the user relies on
-            what = "an agent is too old to check a start, so the job may be on TCP, or never be taken"
+            what = (
+                "an agent is too old to check the job at its start, so nothing warns if the job falls back "
+                "to TCP or can never be snapshotted"
+            )
             found.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
     return start_findings.to_record(request.job, found, strict=request.strict)

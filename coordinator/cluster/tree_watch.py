@@ -3,6 +3,9 @@
 Each tree has one open call, `Watch`, on which its agent sends the tree's state when that changes. gRPC pings
 the connections in its native code, so a healthy node costs our Python one message for each
 `service.WATCH_REPEAT`.
+
+The agent looks at a tree four times a second. gRPC pings each connection twice a second, and waits half a
+second for the answer. If an agent is too old for `Watch`, the policy runner polls each tree twice a second.
 """
 
 from __future__ import annotations

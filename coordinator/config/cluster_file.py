@@ -381,7 +381,7 @@ class ClusterFileParser:
         given = [key for key in _SERVER_KEYS if key in fields]
         if 0 < len(given) < len(_SERVER_KEYS):
             self.errors.append(
-                "store.kubernetes: give `server`, `authority` and `token_file`; in a pod, none"
+                "store.kubernetes: give `server`, `authority` and `token_file`; in a pod, give none of them"
             )
         server = self._kubernetes_server(fields) if len(given) == len(_SERVER_KEYS) else None
         return KubernetesConfig(str(namespace), server)

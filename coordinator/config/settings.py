@@ -145,7 +145,7 @@ def _parse_switch(text: Any) -> bool:
 def _parse_worker_size(text: Any) -> int:
     """Parse `page_worker_size`. A forgotten unit would start a process for every small file."""
     if 0 < (size := parse_size(text)) < 1 << 20:
-        raise ValueError(f"{text!r} is less than 1M; give a unit, as in 2G, or 0 for never")
+        raise ValueError(f"{text!r} is less than 1M; give a unit, as in 2G, or 0 to turn this off")
     return size
 
 

@@ -26,7 +26,8 @@ _MAX_SYMLINKS = 40
 class UntrustedPathError(CwError):
     """{path} can't be trusted: {why}.
 
-    Fix: use a path that only root can write. If you trust what is there, `chown -h root` and `chmod go-w` it.
+    Fix: use a path that only root can write. If you trust the path's content, run `chown -h root` and `chmod
+    go-w` on the path.
     """
 
     code = "untrusted-path"
@@ -84,7 +85,7 @@ def check_file(path: Path) -> None:
     if stat.S_ISREG(seen.st_mode) and seen.st_nlink and (who := other_writers(seen)) and not _read_only(real):
         if seen.st_mode & stat.S_IWOTH:
             raise UntrustedPathError(path=path, why="every user can write it")
-        warn_once(f"{who} can write {path}, which root trusts; `chown root` and `chmod go-w` it")
+        warn_once(f"{who} can write {path}, which root trusts; run `chown root` and `chmod go-w` on it")
 
 
 def refuse_foreign_links(path: Path) -> None:

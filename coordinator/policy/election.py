@@ -1,6 +1,11 @@
 """Elects the one runner of a cluster that serves the jobs on several nodes, and prunes.
 
 Without a cluster's store there is nothing to elect: the runner of a state directory serves all that is in it.
+
+The leader's load on the cluster store: the healer lists the ids of the active jobs every 2 s, and reads a
+record every 15 s, or when its nodes report a change. The main loop reads each record every 5 to 15 s, and
+`migrate.every` once more. A save is three requests. After one failed call, the runner's other calls fail at
+once, until the election reaches the cluster store again.
 """
 
 from __future__ import annotations
@@ -111,7 +116,7 @@ class Election:
                 with suppress(StoreConflictError):  # the next round tells who has won
                     self._elect(store)
                 if self.status.away:
-                    self._log("the cluster's store is back")
+                    self._log("the cluster store is back")
                 self.status = replace(self.status, away=False)
         except Exception as error:  # not even a defect may end the election
             self._note_away(error)
@@ -167,12 +172,13 @@ class Election:
         with suppress(OSError):
             self._term_file.unlink(missing_ok=True)
         if leader and leader != self.status.leader:
-            self._log(f"another runner leads ({leader}): this one serves only the jobs of its own machine")
+            self._log(f"another runner leads ({leader}): this runner serves only the jobs of its own machine")
         differs = document.get("who") == leader and document.get("policy") != self._policy
         if differs and (leader, differs) != (self.status.leader, self.status.differs):
             self._log(
                 f"warning: the leader ({leader}) has another policy file or repository. Jobs on several "
-                "nodes follow whichever runner leads, and only its repository is pruned: give all the same"
+                "nodes follow whichever runner leads, and only its repository is pruned: give all "
+                "runners the same policy file and repository"
             )
         self.status = replace(self.status, leader=leader, differs=differs)
 
@@ -188,8 +194,13 @@ class Election:
             return
         self.status = replace(self.status, shared=True, away=True)
         why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
-        takes = "this runner keeps taking them" if self.leads else "the last leader keeps taking them"
-        self._log(f"warning: {why.rstrip('.')}. No job is recovered or migrated until it is back; {takes}")
+        takes = (
+            "this runner keeps taking snapshots" if self.leads else "the last leader keeps taking snapshots"
+        )
+        self._log(
+            f"warning: {why.rstrip('.')}. No job is recovered or migrated until the cluster store is "
+            f"back; {takes}"
+        )
 
 
 def _read(store: ClusterStore) -> tuple[Document, str | None]:

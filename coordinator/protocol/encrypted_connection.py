@@ -141,6 +141,6 @@ class EncryptedConnection:
         at = 0
         while at < len(buffer):
             if not (got := self._link.recv_into(buffer[at:], 0, socket.MSG_WAITALL)):
-                raise ConnectionError("the other end has closed it")
+                raise ConnectionError("the other end has closed the connection")
             at += got
         return buffer

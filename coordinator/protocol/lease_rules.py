@@ -11,6 +11,9 @@ witness. That one counts from when it *received* the request, or from its own re
 
 A witness renews only a job's newest lease, and admits a newer one only when each guard that it has ever
 renewed has run out or is known to be gone. So the trees of two leases never run at the same time.
+
+Each guard asks all witnesses ten times a term, and at least every second. A witness adds 1 % for clock rates
+and 0.25 s for the kill. Both sides use CLOCK_BOOTTIME; no clocks are compared.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ class ProbeResult(Enum):
     """
 
     LISTENS = "it is up, and its agent is slow or stopped"
-    REFUSES = "it is up without an agent, and jobs outlive their agent"
+    REFUSES = "it is up without an agent, and the job may still run there"
     NONE = "it has been unreachable only for a short time"
 
 

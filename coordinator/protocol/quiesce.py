@@ -148,7 +148,8 @@ class QuiesceSearch:
         for participant, status, lacks in zip(participants, statuses, lagging, strict=True):
             who = f"{participant} pid {status['pid']}".strip()
             found += [
-                f"{who} made {status['counts'].get(k, 0)} of {n} calls on {k}" for k, n in lacks.items()
+                f"{who} made {status['counts'].get(k, 0)} of {n} calls on communicator {k}"
+                for k, n in lacks.items()
             ]
             found += [f"{who} is inside an NCCL call or group"] * status["busy"]
         return found[:_MAX_REASONS]

@@ -163,7 +163,9 @@ class TlsIdentity:
         try:
             key = serialization.load_pem_private_key(content[2], None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # TypeError: it has a password
-            raise CertificateError(path=self.key, why="it is no open private key in PEM form") from error
+            raise CertificateError(
+                path=self.key, why="it is not an unencrypted private key in PEM form"
+            ) from error
         if key.public_key() != chain[0].public_key():
             raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
         if self.node and not _covers(names := _names(chain[0]), self.node):
@@ -200,7 +202,7 @@ def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(pem)
     except ValueError as error:
-        raise CertificateError(path=path, why="it is no certificate in PEM form") from error
+        raise CertificateError(path=path, why="it is not a certificate in PEM form") from error
     if pem.count(b"-----BEGIN ") > pem.count(b"-----END "):
         raise CertificateError(path=path, why="it ends in the middle of a certificate")
     return found

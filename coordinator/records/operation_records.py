@@ -102,7 +102,7 @@ def choose_operation(kept: Sequence[str], wanted: str, record_of: _RecordReader)
     if len(found) == 1:
         return found[0]
     suggestions = found or (whole or kept)[-_MAX_SUGGESTIONS:]
-    more = f", but {len(found)} with that prefix" if found else ""
+    more = f", but {len(found)} operations begin with that prefix" if found else ""
     error = OperationNotFoundError(wanted=wanted, more=more, evidence=list(suggestions))
     error.ambiguous = bool(found)
     raise error

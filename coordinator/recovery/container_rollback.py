@@ -39,7 +39,7 @@ class SurvivorsCannotStayError(CwError):
     """Job {job} runs in containers that can't be rolled back. Nothing was changed.
 
     Fix: end all its containers and start them again; they resume the newest snapshot. With `cw-standby
-    --stay` in each, the surviving ones are kept the next time (docs/guides/containers.md).
+    --stay` in each container, the surviving containers are kept the next time (docs/guides/containers.md).
     """
 
     code = "containers-cannot-stay"
@@ -49,10 +49,12 @@ class SurvivorsCannotStayError(CwError):
 
 
 class NoReplacementContainerError(CwError):
-    """Job {job} has lost the container of rank {ranks}, and no other waits in its place. Nothing was changed.
+    """Job {job} has lost the container of rank {ranks}, and no other container waits to replace it. Nothing
+    was changed.
 
-    Fix: start one with `cw-standby --stay`, the job's --nnodes, and that --node-rank or a spare's
-    (docs/guides/containers.md). If you have passed --assume-dead or --broken, then run `recover` again.
+    Fix: start a container with `cw-standby --stay` and the job's --nnodes. Give it the lost --node-rank, or a
+    spare's (docs/guides/containers.md). If you have passed --assume-dead or --broken, then run `recover`
+    again.
     """
 
     code = "no-replacement-container"
@@ -62,7 +64,7 @@ class NoReplacementContainerError(CwError):
 
 
 class RollbackFailedError(CwError):
-    """The surviving trees of job {job} were ended, and its containers have not restored it.
+    """The surviving ranks of job {job} were ended, and its containers have not restored the job.
 
     Fix: the log of rank 0's container, on {node}, says why. If the containers have exited, start them again.
     """
@@ -167,7 +169,9 @@ class ContainerRollback:
             rolled back, or not yet.
         """
         if (loss := found.loss) is None:
-            raise SurvivorsCannotStayError(job=self.job, evidence=["none is left that has run it"])
+            raise SurvivorsCannotStayError(
+                job=self.job, evidence=["no container is left that has run the job"]
+            )
         self._require_proof(found)
         faults = [f"rank {one.tree} has exited with {one.exit_code} on {one.node}" for one in loss.ended]
         faults += [
@@ -273,7 +277,7 @@ class ContainerRollback:
         try:
             self.plan(found)
         except CwError as error:
-            error.evidence.append("the surviving trees are marked for a rollback, and were not ended")
+            error.evidence.append("the surviving ranks are marked for a rollback, but were not ended")
             raise
         self.end_survivors(found, self.rescue_survivors(found, snapshot))
 
@@ -316,7 +320,9 @@ class ContainerRollback:
                 heard = time.monotonic()
             except CwError as error:
                 if causing_signal(error) or time.monotonic() - heard > deadlines.ROLLBACK.total_seconds():
-                    error.evidence.append("the job was restored, and the outcome of its replay is not known")
+                    error.evidence.append(
+                        "the job was restored, and the outcome of its same-step replay is not known"
+                    )
                     raise
                 report = None
             if report is None:

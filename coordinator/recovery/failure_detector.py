@@ -48,7 +48,7 @@ _REPORTED_AS = {
 class DeathUnprovenError(CwError):
     """Job {job} may still run on {nodes}: there is no answer, and no proof of death. Nothing was changed.
 
-    Fix: bring back the agent there. If you know that it is off: `cw-snapshot recover {job} {options}`.
+    Fix: bring back the node's agent. If you know that the node is off: `cw-snapshot recover {job} {options}`.
     """
 
     code = "death-unproven"
@@ -120,13 +120,13 @@ class FailureDetector:
             nodes = ", ".join(unproven)
             typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
             options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *unproven) if n not in typos)
-            why = f"the scheduler does not say that it is off, and {_why_no_lease_proof(found)}"
+            why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(found)}"
             if typos:
                 why += f"; the cluster has no node {', '.join(typos)}"
             if time.monotonic() - begun >= limit.total_seconds():
                 errors = [error.message for node, error in found.survey.errors.items() if node in unproven]
                 raise DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*errors, why])
-            line = f"waiting for {nodes}: {why}. If it is off, add {options}"
+            line = f"waiting for {nodes}: {why}. If the node is off, add {options}"
             if line != last_logged:
                 self.log(line)
             last_logged = line
@@ -202,14 +202,14 @@ class FailureDetector:
                         nodes = [silent.get(tree, node) for tree, node in enumerate(job.nodes)]
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
-            raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
+            raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "the job has no snapshot either"])
 
 
 def _why_no_lease_proof(found: NodeLossReport) -> str:
     job = found.job
     lease = found.lease
     if lease is None:
-        return "no majority of the witnesses tells of its lease" if job.lease else "the job has no lease"
+        return "no majority of the witnesses reports the job's lease" if job.lease else "the job has no lease"
     if len(lease.left) < len(job.nodes):
-        return "its lease does not yet cover all its nodes"
-    return f"its lease of {lease.term.total_seconds():g} s has not run out"
+        return "the job's lease does not yet cover all its nodes"
+    return f"the job's lease of {lease.term.total_seconds():g} s has not run out"

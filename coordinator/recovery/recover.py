@@ -147,7 +147,7 @@ class Recovery:
                         broken.append(self._report)
                         self._report = RecoverReport(self._job)
                         if not isinstance(error, ReplayRefusedError):  # the rollback gives that as its reason
-                            self._report.notes.append(f"a replay was given up: {error}")
+                            self._report.notes.append(f"the same-step replay was given up: {error}")
                         self._report.operation = broken[-1].operation
                     self._timer.report = self._report
                     if broken:
@@ -164,7 +164,7 @@ class Recovery:
         """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
         policy repeats them every few seconds.
         """
-        if self._op:  # a replay was given up
+        if self._op:  # the same-step replay was given up
             self._phase("stop")
             return
         details: dict[str, object] = {"owner": owner_of(job), "snapshot": commit.snapshot}
@@ -255,7 +255,10 @@ class Recovery:
                     replay = self._end_old_incarnation(found, commit, nodes, replacement)
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                 elif wants_same_step(job.labels):
-                    report.notes.append("it would try the same step; the work to do again is a rollback's")
+                    report.notes.append(
+                        "a same-step recovery would be tried first; the work to do again applies only "
+                        "if that fails"
+                    )
                 self._timer.time_redone(job, commit)
                 if restored:
                     self._note_running(restored)
@@ -278,7 +281,9 @@ class Recovery:
         known = self._jobs.find(job.id)
         if known and job.incarnation > known.incarnation:
             where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
-            report.notes.append(f"another machine has restored it as {where}: take and migrate it from there")
+            report.notes.append(
+                f"another machine has restored the job as {where}: take and migrate it from there"
+            )
         if found.loss.exit_codes and found.loss.survivors:
             alone = ", ".join(tree.node for tree in found.loss.survivors.values())
             fix = f"`cw-snapshot stop {job.id}`, then restore it"
@@ -291,7 +296,9 @@ class Recovery:
         report.proofs = found.reported_proofs
         witnesses = WitnessHealth.of(witnesses_of(found.job, self._cluster), found.survey.awake)
         if found.job.lease and witnesses.margin < 0:
-            report.notes.append(f"its lease was not renewed, which ends healthy trees too: {witnesses}")
+            report.notes.append(
+                f"the job's lease was not renewed, which also kills the ranks on healthy nodes: {witnesses}"
+            )
 
     def _end_old_incarnation(
         self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], replacement: NodeReplacement
@@ -357,7 +364,7 @@ class Recovery:
         # A later try may choose other nodes, so its notes replace those of the try before.
         kept = [note for note in self._report.notes if note not in self._placement_notes]
         self._placement_notes = [
-            f"tree {tree} returns to {node}, by whose address the job knows it"
+            f"tree {tree} returns to {node}, because the job still uses that node's address for this tree"
             for tree, node in enumerate(chosen)
             if node != nodes[tree] == job.nodes[tree]
         ]
@@ -531,7 +538,7 @@ class Recovery:
         """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
         if before.lease or any(finding.get("code") == leases.NO_LEASE for finding in before.start_findings):
             what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
-            fix = "bring the witnesses back; a policy with `lease` then gives it a new one"
+            fix = "bring the witnesses back; a policy with `lease` then gives the job a new lease"
             lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
             with suppress(OSError, CwError):  # the report says it too
                 if (now := self._jobs.find(self._job)) and not now.lease:

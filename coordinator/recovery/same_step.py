@@ -1,6 +1,8 @@
 """The part of `recover` that brings a job to the step of the death (docs/internals/same-step.md).
 
 Invariant: whatever fails here, the job is left with the rollback that it would have had without this.
+
+Restored ranks compute a few steps until they learn what to skip.
 """
 
 from __future__ import annotations
@@ -252,7 +254,7 @@ class SameStepRecovery:
         if self.installed_at:
             return not any(running)  # a job that ends with its next step has no later one to be proven by
         if not all(running):
-            raise ReplayBrokenError("a tree has ended in the replay")
+            raise ReplayBrokenError("some of the job's processes have ended during the same-step replay")
         return False
 
     def await_proof(self, job: ClusterJob, is_lost: Callable[[], bool]) -> None:
@@ -282,7 +284,9 @@ class SameStepRecovery:
                 step = slowest
                 deadline = time.monotonic() + _STALL.total_seconds()
             elif time.monotonic() > deadline:
-                self.report.reason = f"the replay stands at step {step} and is not proven; see the job's log"
+                self.report.reason = (
+                    f"the replay has stalled at step {step} and is not verified; see the job's log"
+                )
                 return
         self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
 
@@ -295,7 +299,7 @@ class SameStepRecovery:
         if not first:
             report.steps_lost, report.reason = (
                 None,
-                f"it was at step {plan['target']} before it could skip one",
+                f"the job had reached step {plan['target']} before it could skip any step",
             )
         elif plan["start"] > taken_at:
             report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
@@ -327,7 +331,7 @@ def _choose(
     problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
     try:
         if not (reports := [one for answer in told for one in answer["reports"]]):
-            raise RollbackNeededError("no rank was left to rescue")
+            raise RollbackNeededError("no rank survived whose state could be saved")
         newest = max(int(one["step"]) for one in reports)
         plans.append(
             StoredReplayPlan(number=number, snapshot=snapshot, plan=make_plan(reports), newest_step=newest)

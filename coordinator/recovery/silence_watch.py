@@ -2,6 +2,14 @@
 
 Invariant (P10): if such a node was only cut off, its older copy of the job ends within seconds once the node
 answers again. The nodes to ask are in the state directory, so that this outlasts the agent.
+
+The node kills the trees of that job and owner that were started before the newer copy, by the two nodes'
+clocks. So of two copies that have counted each other as dead, only the older copy ends. It ends even if the
+newer copy has finished or failed since, because its files and snapshots are out of date.
+
+An agent of an earlier release does not know the question, and its copy runs until it is upgraded. If the
+asking node dies too, the job's next start finds the node silent and asks anew. A node is forgotten after a
+week, unless tree 0 still runs on the asking node.
 """
 
 from __future__ import annotations
@@ -151,9 +159,10 @@ def _report(assumed: AssumedDeaths, node: str, newer: JobRecord | None) -> None:
     finding = Finding(
         RAN_TWICE,
         Severity.WARNING,
-        "two copies of it have run at once, and the older one was ended",
+        "two copies of the job have run at once, and the older copy was ended",
         f"{node} was counted as dead from {assumed.began} to {now_text()}",
-        "check the files and snapshots of that time; start it with `cw-standby --require-proof` or `--lease`",
+        "check the files and snapshots of that time; in future, start the job with `cw-standby "
+        "--require-proof` or `--lease`",
     )
     _log.warning("warning: job %s: %s", assumed.job, finding)
     if newer:

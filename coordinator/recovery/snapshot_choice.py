@@ -28,8 +28,8 @@ _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 class NothingToRecoverFromError(CwError):
     """Job {job} has lost {nodes}, and no snapshot of this run is available. The other nodes were not touched.
 
-    Fix: if the store is away, recover again when it is back. Otherwise `cw-snapshot stop {job}`, and start or
-    restore the job yourself.
+    Fix: if the repository is unreachable, recover again when it is back. Otherwise `cw-snapshot stop {job}`,
+    and start or restore the job yourself.
     """
 
     code = "nothing-to-recover-from"
@@ -65,13 +65,16 @@ def choose_snapshots(
     notes = report.notes
     explained = set(sources.unusable)
     if offered and offered[0] not in commits:
-        notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
+        notes.append(f"{offered[0].snapshot} is passed over: this run of the job was not restored from it")
         explained.add(offered[0].snapshot)
     # What only dead nodes had is known to nobody else.
     taken = last_snapshot(settings.state_dir, job.id, job.started)
     is_missing = taken and (not commits or is_later(taken, commits[0]))
     if is_missing and taken not in explained:
-        notes.append(f"the newest snapshot, {taken}, is out of reach: no living node or store offers it")
+        notes.append(
+            f"the newest snapshot, {taken}, is out of reach: neither a living node nor the "
+            "repository offers it"
+        )
     if not commits:
         lost = ", ".join(report.lost_nodes) or "its trees in an earlier restore"
         raise NothingToRecoverFromError(job=job.id, nodes=lost, evidence=notes)

@@ -182,7 +182,7 @@ class Membership:
         nodes, spares, by, at = (found.document.get(name) for name in ("nodes", "spares", "host", "at"))
         names = isinstance(spares, list) and all(isinstance(name, str) for name in spares)
         if not isinstance(nodes, dict) or not (names or spares is None):
-            why = "it is no list of nodes; `cw-snapshot cluster publish` replaces it"
+            why = "it is not a list of nodes; `cw-snapshot cluster publish` replaces it"
             raise StateDamagedError(path=MEMBERS_KEY, why=why, version=found.version)
         return MemberList(nodes, spares, str(by), str(at))
 
@@ -218,7 +218,8 @@ class Membership:
             yield (
                 f"the cluster file {self.settings.cluster} differs from what {agreed.host} has published at "
                 f"{agreed.at}: it {'; it '.join(listed)}. Spares are chosen from the published nodes. Copy "
-                f"the file from {agreed.host}; if this one is right, run `cw-snapshot cluster publish`"
+                f"the file from {agreed.host}; if this machine's file is right, run `cw-snapshot "
+                "cluster publish`"
             )
 
     def publish_first(self) -> None:

@@ -14,7 +14,7 @@ from cw_snapshot.errors import CwError, ExitCode
 class NodeOutOfServiceError(CwError):
     """Node {node} is out of service: {reason}
 
-    Fix: choose another node. If this one is healthy again: `cw-snapshot cluster resume {node}`.
+    Fix: choose another node. If this node is healthy again: `cw-snapshot cluster resume {node}`.
     """
 
     code = "node-out-of-service"

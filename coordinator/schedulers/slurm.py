@@ -1,5 +1,8 @@
 """Gets spare nodes for a job in a Slurm allocation: first the allocation's own idle nodes, then further nodes
 from its Slurm partition.
+
+If the command is killed, a node that was added by then stays in the allocation as the next spare. A failed
+recovery or migration gives added nodes back, unless they are silent or in use.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ class AllocationUnusableError(CwError):
 
 
 class AllocationNotOwnedError(CwError):
-    """Job {job} belongs to {owner}, but Slurm job {number} to {other}, so we leave that allocation alone.
+    """Job {job} belongs to {owner}, but Slurm job {number} to {other}, so cw-snapshot does not change that
+    allocation.
 
     Fix: run jobs as the user who submits them. {otherwise}
     """
@@ -103,7 +107,7 @@ class SlurmScheduler(Scheduler):
         environment, so check that the allocation runs, has the same owner, and has held a node of the job.
         """
         if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
-            raise self._unusable("that is no job number")
+            raise self._unusable("that is not a job number")
         found = client.job(f"--jobs={self._number}")
         if (other := of_uid(found.uid)) != (owner := owner_of(self._job)):
             raise AllocationNotOwnedError(
@@ -117,7 +121,7 @@ class SlurmScheduler(Scheduler):
             raise self._unusable(f"it is {found.state}")
         held = client.nodes_of(found)
         if not self._verified and not set(held) & set(self._job.nodes):
-            raise self._unusable(f"it has {found.hostlist}, none of the job's nodes")
+            raise self._unusable(f"it has {found.hostlist}, which includes none of the job's nodes")
         self._verified = True
         return found, held
 

@@ -1,4 +1,8 @@
-"""Runs Slurm's commands, each with a timeout."""
+"""Runs Slurm's commands, each with a timeout.
+
+Slurm without accounting may refuse to shrink a job that it has resized before ("the DB index is being set").
+The node then stays allocated, and the report has a note.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,10 @@ class SlurmRefusedError(CwError):
 
 def _refusal(what: str, *said: str) -> SlurmRefusedError:
     fixes = (fix for sign, fix in _FIXES.items() if any(sign in line for line in said))
-    fix = next(fixes, f"resolve what it reports; its commands must work on this machine. {WITHOUT_SLURM}")
+    fix = next(
+        fixes,
+        f"resolve the error that Slurm reports; Slurm's commands must work on this machine. {WITHOUT_SLURM}",
+    )
     return SlurmRefusedError(what=what, fix=fix, evidence=list(dict.fromkeys(said))[-10:])
 
 

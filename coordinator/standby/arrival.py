@@ -1,4 +1,8 @@
-"""How a waiting standby learns that another process has restored or migrated a tree into its container."""
+"""How a waiting standby learns that another process has restored or migrated a tree into its container.
+
+If the agent dies while a tree is `arriving`, the answer `none` to `ended` makes the standby ask `begin`
+again.
+"""
 
 from __future__ import annotations
 

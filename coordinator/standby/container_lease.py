@@ -3,6 +3,11 @@
 
 Invariant: the witnesses' newest lease is never taken for that of a copy which runs without it. So a start
 either replaces that lease, or tells the witnesses to disregard it.
+
+The standby of tree 0 reads the lease, asks the nodes, and fences the lease that it has read before it starts
+anything. A job that starts from the beginning, and a restored job of one container, get their guards in their
+first seconds; until then the lease proves nothing. A container that stays gets a new guard with its next
+tree. A job of one container has no record, so its witnesses are always the cluster file's.
 """
 
 from __future__ import annotations
@@ -48,7 +53,10 @@ def check(caller: StandbyClient, term: timedelta) -> None:
     """
     if caller.container.pod:  # a new agent's pod would end the guards, and with them the jobs
         raise UsageError(
-            what="a pod can't have --lease; give --require-proof, and Kubernetes gives the proof"
+            what=(
+                "a pod can't have --lease; give --require-proof, and Kubernetes then says whether a "
+                "node is dead"
+            )
         )
     if not (caller.node and caller.settings.cluster):
         raise UsageError(what="--lease needs an agent with --node, --listen and the setting `cluster`")

@@ -80,8 +80,8 @@ class ContainerTaintedError(CwError):
 
 
 class SpareCannotStartError(CwError):
-    """Job {job} has lost a container and has no snapshot. A spare can't start a rank from the beginning: its
-    command and variables are not that rank's.
+    """Job {job} has lost a container and has no snapshot. A spare can't start a rank from the beginning: the
+    spare has another command and other variables than that rank.
 
     Fix: start all the job's containers again.
     """
@@ -137,13 +137,19 @@ def _interrupt_on_hangup(caller: StandbyClient) -> None:
 
 
 def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
-    caller.log(f"waiting for the other containers of {caller.job}; or, if it runs, to take over this rank")
+    caller.log(
+        f"waiting for the other containers of {caller.job}; if the job already runs, waiting to take "
+        "over this rank"
+    )
     while (answer := caller.standbys.pop_answer(caller.key)) is None:
         late = time.monotonic() > deadline and not caller.is_busy()
         if arrival.wait(deadlines.POLL.total_seconds()):
             return
         if late:
-            why = ["container 0 has not decided within --wait; see its log"]
+            why = [
+                "rank 0's container has not decided within --wait whether to start or restore the "
+                "job; see its log"
+            ]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
@@ -309,10 +315,11 @@ def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> 
     if unproven:
         caller.log(
             f"warning: {', '.join(unproven)} counts as dead because it is silent. If it is only cut off and "
-            f"runs {caller.job}, two copies run until it answers again; the older one is then ended"
+            f"runs {caller.job}, two copies run until the node answers again; the older copy is then ended"
         )
     caller.log(
-        "note: this container takes a node's silence for its death, so a job that is only cut off can run "
+        "note: this container counts a node that does not answer as dead, so a job that is only cut "
+        "off can run "
         "twice; --require-proof or --lease prevents that"
     )
 
@@ -359,7 +366,7 @@ def _resume(
     admit_to_snapshots(caller, store)
     done = resume(store, caller.job, lambda ref: bring_back(ref, store), caller.log, caller.container.owner)
     if cached.failed and not done.snapshot:
-        how = "{snapshot}: {message} `cw-snapshot rm {snapshot}` gives it up"
+        how = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
         raise NotResumedError(job=caller.job, evidence=[how.format(**one) for one in cached.failed])
     return done
 
@@ -483,7 +490,7 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, ho
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
         if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))):
-            raise UsageError(what="the standby did not fork its command")
+            raise UsageError(what="cw-standby did not start the job's command")
         root = int(forked[1])
         host_pid(peer.pid, root)  # it must be its own child
         record = new_record(

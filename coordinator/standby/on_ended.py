@@ -39,7 +39,9 @@ def handle_ended(caller: StandbyClient) -> None:
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
     elif successor := replaced_by(view.record):
-        caller.log(f"{caller.job} was ended here: while this node was silent, it went on on {successor}")
+        caller.log(
+            f"{caller.job} was ended here: while this node was silent, the job was resumed on {successor}"
+        )
         send(caller.connection, "none")
     elif caller.request.stay and wait_status and _stays(caller, view.record):
         send(caller.connection, "again")

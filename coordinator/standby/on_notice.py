@@ -1,4 +1,9 @@
-"""Handles a standby's `notice` request: take its job and stop it within the grace period."""
+"""Handles a standby's `notice` request: take its job and stop it within the grace period.
+
+A waiting standby into which a tree is arriving hangs up on `begin` and sends `notice`. The destination votes
+no in YIELD if its standby is no longer announced. The attendant waits for the outcome: after a commit it
+saves the job, and after an abort the standby exits with 128 plus the signal.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +95,7 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
     while _runs(caller):
         # A signal must not end a tree whose take is under way.
         if time.monotonic() > deadline and not caller.is_busy():
-            why = "the log of container 0 says why" if passed else "container 0 was not reached"
+            why = "the log of rank 0's container says why" if passed else "rank 0's container was not reached"
             caller.log(f"the job was not saved within --grace; {why}")
             return
         time.sleep((deadlines.POLL if passed else _PASS_AGAIN).total_seconds())
@@ -107,5 +112,5 @@ def _forward_notice(caller: StandbyClient, *, first: bool) -> bool:
         return forward_notice(caller)
     except CwError as error:
         if first:
-            caller.log(f"{error.message} Trying again while the grace lasts")
+            caller.log(f"{error.message} Trying again until --grace ends")
         return False

@@ -2,6 +2,9 @@
 
 An upgrade gives a node the store while its jobs run. Without their records there, a notice could not save
 them. No other node is asked. If this one was declared dead, the job may have a successor, whose entries stay.
+
+At its start, an agent writes `pods/JOB.json` and the record of each such job whose tree 0 it runs. If another
+standby has written that document, the agent only adds its job's nodes. A record that started later stays.
 """
 
 from __future__ import annotations
@@ -67,4 +70,4 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
     except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
         raise
     except CwError as error:
-        warn_once(f"job {tree.id} was not entered into the cluster's store: {error}")
+        warn_once(f"job {tree.id} was not entered into the cluster store: {error}")

@@ -3,6 +3,9 @@
 A new pod proves nothing about the old one: `kubectl delete --force` frees its name while it runs. So each of
 these nodes must say that the job has ended there, or Kubernetes that the node is dead. Other silent nodes
 need no such proof; one of them must not hold up every job of the cluster.
+
+Tree 0's `ended` lets the container exit. It then removes the nodes that say within 15 s that the job has
+ended, and the document with the last node. If that fails, the next pod asks those nodes.
 """
 
 from __future__ import annotations
@@ -18,10 +21,12 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 
 class PodNodeSilentError(CwError):
-    """Job {job} may still run on a node that does not answer, and Kubernetes does not say that it is dead.
+    """Job {job} may still run on a node that does not answer, and Kubernetes does not say that the node is
+    dead.
 
-    Fix: bring the node or its agent back. Or make sure that it is powered off, and then type the command
-    above, or delete its Node. If it still runs the job, two would write to the same files.
+    Fix: bring the node or its agent back. Or make sure that the node is powered off, and then type the
+    command above, or delete its Node. If the node still runs the job, two copies would write to the same
+    files.
     """
 
     code = "pod-node-silent"

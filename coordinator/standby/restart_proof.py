@@ -26,7 +26,9 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts, PodNodeSilentErr
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 
 _SHOWN = 8
-_SEEN_THERE = "this container has seen the job there, and goes on only once it is marked as fenced"
+_SEEN_THERE = (
+    "this container has seen the job on that node, and goes on only once the node is marked as fenced"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,7 @@ class RestartProof:
             if pod_hosts:
                 evidence = [f"{node}: {doubts.get(node, 'it does not answer')}" for node in unproven]
                 raise PodNodeSilentError(job=job, evidence=evidence[:_SHOWN])
-            why = "it is silent, and this container goes on only once it is marked as fenced"
+            why = "it is silent, and this container goes on only once the node is marked as fenced"
             if self.lease and self.lease.left:
                 why += ", or the job's lease has run out there"
             raise NodesMayRunJobError(job=job, evidence=[f"{node}: {why}" for node in unproven])
@@ -98,7 +100,7 @@ class RestartProof:
         caller = self.caller
         hosts = {*self._recorded_hosts(), *caller.standbys.hosts(caller.key)}
         if unproven := assess(self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, hosts)).unproven:
-            why = "a spare takes its place only once it is marked as fenced"
+            why = "a spare replaces that node only once the node is marked as fenced"
             raise NodesMayRunJobError(job=caller.job, evidence=[f"{node}: {why}" for node in unproven])
 
     def dead_by_silence_alone(self, silent: Sequence[str]) -> list[str]:

@@ -48,9 +48,9 @@ class StandbyReplay:
         caller, recovery = self._caller, self._recovery
         self._job = recovery.hand_over_recorded(caller.records.cluster)
         if recovery.target is None:
-            caller.log(f"a rollback, not the same step: {recovery.report.reason}")
+            caller.log(f"this recovery is a rollback, not the same step: {recovery.report.reason}")
         else:
-            caller.log(f"{caller.job} skips to step {recovery.target}, at which it was rescued")
+            caller.log(f"{caller.job} skips to step {recovery.target}, which its surviving ranks had reached")
 
     def _follow(self) -> None:
         """Wait for the proof. If a rank refuses the replay, have the job rolled back once more."""

@@ -1,5 +1,9 @@
 """`cw-standby --stay`: after the loss of a tree, the job is rolled back in the containers that it still has.
 See "Rollbacks" in docs/internals/standby.md.
+
+The survivors are killed only with proof of death, a standby for each lost tree, a snapshot, no restore or
+undecided migration, and the same answers from the nodes a second time. A tree that has ended by itself, and
+whose container has left, ends the job.
 """
 
 from __future__ import annotations
@@ -150,8 +154,8 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
     job, settings = caller.job, caller.settings
     assert found.loss is not None
     if found.migrating:
-        error = NoRollbackError(job=job, why="the outcome of a migration is open")
-        error.fix = f"`cw-snapshot recover {job}` settles that."
+        error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
+        error.fix = f"`cw-snapshot recover {job}` finishes or undoes the migration."
         raise error
     with own_snapshots(caller, found.silent) as offered:
         if offered.outdated or all(len(one.commit.nodes) != rollback.trees for one in offered.snapshots):
@@ -168,7 +172,7 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
         no_replay = ""
         if rescuer:
             noted.enter_context(caller.standbys.rescuing(job))
-            caller.log(f"rescuing the newest state of {job} from its surviving ranks")
+            caller.log(f"saving the newest state of {job} from its surviving ranks")
             no_replay = rollback.rescue_survivors(now, newest.snapshot)
         caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
         rollback.end_survivors(now, no_replay)

@@ -85,7 +85,10 @@ def first_difference(expected: dict[str, Any], found: dict[str, Any]) -> str:
         if first != second:
             only_one_has = [entry for entry in (*first, *second) if entry not in first or entry not in second]
             name = str(only_one_has[0][0])[:200] if only_one_has else "the order of the tensors"
-            return f"{name} differs from an undisturbed copy's after step {expected['step']}"
+            return (
+                f"{name} differs between the replay and an undisturbed copy of the job after step "
+                f"{expected['step']}"
+            )
     return ""
 
 

@@ -81,7 +81,7 @@ class NoRoomForDrillError(CwError):
     """A drill of {snapshot} needs {needed} MiB of memory, and {available} MiB are left here; a running job
     might be killed for lack of memory.
 
-    Fix: drill on another machine that reaches the store, or when the job does not run.
+    Fix: drill on another machine that reaches the repository, or when the job does not run.
     """
 
     code = "no-room-for-drill"
@@ -99,7 +99,7 @@ class NoProgressError(CwError):
 
 
 class NoReplayError(CwError):
-    """A recovery from {snapshot} would be a rollback, and not go on at the same step: {why}
+    """A recovery from {snapshot} would lose steps instead of going on at the same step: {why}
 
     Fix: remove that cause; docs/guides/same-step.md says which jobs can be replayed.
     """

@@ -39,9 +39,10 @@ COPIED, REBUILT, KEPT, FAILED = "copied", "rebuilt", "kept", "failed"
 
 
 class NoClusterStoreError(CwError):
-    """The cluster file {path} names no store, so there is nothing to import into or export from.
+    """The cluster file {path} names no cluster store, so there is nothing to import into or export from.
 
-    Fix: add `store` to it first, or take it out only after the export; see docs/guides/cluster-store.md.
+    Fix: add the key `store` to the file before an import, and remove that key only after an export; see
+    docs/guides/cluster-store.md.
     """
 
     code = "no-cluster-store"
@@ -51,8 +52,8 @@ class NoClusterStoreError(CwError):
 class NoFittingRecordError(CwError):
     """No record or snapshot here describes job {job} as it runs on {nodes}.
 
-    Fix: `cw-snapshot cluster import` on the machine that last started, restored or migrated it. If there is
-    none, the job runs on without snapshots, and `cw-snapshot stop {job}` ends it.
+    Fix: run `cw-snapshot cluster import` on the machine that last started, restored or migrated the job. If
+    that machine is gone, the job runs on without snapshots, and `cw-snapshot stop {job}` ends it.
     """
 
     code = "no-fitting-record"

@@ -76,7 +76,7 @@ def _pairs(element: str) -> Iterable[tuple[str, str]]:
 
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name := name.removesuffix(".")):
-        port = "; a port has an option of its own" if re.search(r":[0-9]+$", name) else ""
+        port = "; give the port with its own option" if re.search(r":[0-9]+$", name) else ""
         raise ValueError(f"{name[:80]!r} is not a host name{port}")
     if re.fullmatch("[0-9.]+", name) and "." in name and not _is_ip(name):
         raise ValueError(f"{name} is not an IP address")
@@ -140,7 +140,7 @@ def _look_up(host: str) -> tuple[str, str]:
     addresses = [ipaddress.ip_address(answer[4][0]) for answer in answers]
     if usable := [one for one in addresses if not (one.is_loopback or one.is_link_local)]:
         return str(min(usable, key=lambda one: one.version)), ""
-    return "", f"here it means {addresses[0]}, which is of no use to other nodes"
+    return "", f"on this machine the name resolves to {addresses[0]}, which is of no use to other nodes"
 
 
 def with_port(address: str, port: int) -> str:

@@ -33,7 +33,7 @@ class NodesLeftOutError(CwError):
 class ClusterFileNotWrittenError(CwError):
     """{path} was not written, because it would have mistakes.
 
-    Fix: correct the command's hosts and options, or what it keeps of an existing file.
+    Fix: correct the command's hosts and options, or the keys that the command keeps from the existing file.
     """
 
     code = "cluster-file-not-written"

@@ -25,7 +25,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class RotationOrderError(CwError):
-    """It is not the time for this step: {why}. Nothing was changed.
+    """This step of the authority's rotation is out of order: {why}. Nothing was changed.
 
     Fix: run `cw-snapshot cluster rotate` with the step `{step}`.
     """
@@ -37,8 +37,9 @@ class RotationOrderError(CwError):
 class RotationEarlyError(CwError):
     """This step would cut this machine off from hosts that {lack}. Nothing was changed.
 
-    Fix: copy their files to them, as the step before has printed. Restart etcd members and older agents. Add
-    --force to go on without hosts that are down; they need the new files before they return.
+    Fix: copy these hosts' files to them, with the commands that the previous step printed. Restart etcd
+    members and older agents. Add --force to go on without hosts that are down; they need the new files before
+    they return.
     """
 
     code = "rotation-early"
@@ -75,7 +76,7 @@ def finish(folder: SetupFolder, cluster_file: Path | None) -> None:
     :param cluster_file: its hosts must show a certificate of the new authority; None to ask nobody.
     """
     if folder.has(NEXT) or folder.outdated():
-        raise RotationOrderError(why="not all certificates are the new authority's", step="switch")
+        raise RotationOrderError(why="not all certificates are signed by the new authority", step="switch")
     if cluster_file:
         new, lack = folder.authority(CURRENT), "have no certificate of the new authority yet"
         _require_handshakes(folder, cluster_file, new.certificate_pem, new.coordinator(), lack)

@@ -1,5 +1,9 @@
 """Find the snapshots from which a job can still be recovered, in the store and in the caches of
 living nodes.
+
+If the caches have a snapshot, a recovery waits about a second for the repository. It waits 30 s if a newer
+snapshot is known there, or only former nodes have the cached snapshot. It waits 2 minutes if the job did not
+come from the cached snapshot.
 """
 
 from __future__ import annotations
@@ -185,10 +189,10 @@ class _SnapshotSearch:
             return answer.result(max(0, self._begun + limit - time.monotonic()))
         except _STORE_FAILED as error:
             why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
-            more = ", although it has a newer one" if newer else ""
+            more = ", although the repository has a newer snapshot" if newer else ""
             self.outdated |= newer
             self.complete = False
-            self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
+            self.notes.append(f"the repository could not be asked ({why}): only cached snapshots count{more}")
             return None
 
     def candidates(self) -> list[RecoverySnapshot]:
@@ -228,7 +232,7 @@ class _SnapshotSearch:
             in_store = self._listing is not None and snapshot in durable
             if not pinned.pin.has_commit:
                 if not in_store:
-                    self._pass_over(snapshot, "no living node has its commit")
+                    self._pass_over(snapshot, "no living node has its commit object")
                 continue
             try:
                 commits[snapshot] = pinned.pin.pending_commit(self.opened.cipher)

@@ -1,5 +1,7 @@
 """Make a take's snapshot recoverable: copy each tree's share (`cache/shares.py`) from its node's cache to
 that of a partner, and pin it on both, which protects it from eviction.
+
+A one-node job's second copy goes to the first of the cluster file's next four nodes that has a cache.
 """
 
 from __future__ import annotations

@@ -213,7 +213,7 @@ class RetentionConfig(_Section):
 
 
 class VerifyConfig(_Section):
-    """Periodic verification: reading the newest snapshot back from the store."""
+    """Periodic verification: reading the newest snapshot back from the repository."""
 
     every: Interval
     sample: Annotated[float, BeforeValidator(_share), WithJsonSchema({"type": ["string", "number"]})] = 1.0

@@ -186,7 +186,7 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         if job.in_container:
             yield "no policy gives containers a lease: node states or `cw-standby --lease` prove a death"
         elif recover.lease:
-            yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has one"
+            yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has a lease already"
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
     if migrate := rules.migrate:
@@ -194,7 +194,10 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         signs = ", ".join(migrate.on)
         yield f"would be migrated on {signs}; {left} of {migrate.per_hour} migrations left this hour"
         if migrate.live_gpu:
-            yield "on GPUs it would migrate live once it has a snapshot, which is restored if that fails"
+            yield (
+                "on GPUs it would migrate live once it has a snapshot; if the migration fails, the "
+                "snapshot is restored"
+            )
         elif rules.gpu:
             how = "not be migrated" if job.in_container else "be stopped and restored"
             yield f"on GPUs it would {how}; `live_gpu` would migrate it live"

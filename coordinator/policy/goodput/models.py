@@ -2,6 +2,18 @@
 with a fixed seed and by a linear formula. Pure; all times are in seconds.
 
 docs/guides/goodput.md states what both assume.
+
+A failure costs a restart and the work since the last save that had outlived its `lag`. With same-step, it
+costs a restart, `same_step_catch_up` of that work, and one `step`; `same_step_rollbacks` of the failures cost
+all that work. Steps then take `same_step_overhead` longer, which is the part `hook` of the loss.
+
+With migration, `migration_share` of the failures cost only `migration_pause`. For cw-snapshot, these are the
+failures that give enough warning. With migration alone, other failures restart the job from the beginning.
+Each failure or migration uses a spare until `spare_refill`. Without a spare, the job waits
+`wait_without_spare`. All strategies pay for all spares.
+
+`optimal` counts only failures that no migration avoids, weighted by the work lost. It is at least twice the
+lag; other intervals are at least the lag, because saves don't overlap.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ whichever attempts fail, whatever the health checks report, and however often th
 
 - A job has at most `per_hour` migrations in any hour.
 - It has at most `tries` recoveries in a row, unless it stays up for a while between them.
+
+An attempt is taken back if its command has touched nothing.
 """
 
 from __future__ import annotations
@@ -27,14 +29,14 @@ _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
 _FIXES = {
     "busy": "wait for that operation, or abort it",
     "cool-down": "wait, or migrate it by hand",
-    "gpu-failed": "run that, or set `recover: {failed_gpus: true}` to have the policy do it",
+    "gpu-failed": "run that command, or set `recover: {failed_gpus: true}` to have the policy do it",
     "interrupted": "none; the policy tries again after its `cool_down`",
-    "no-spares": "free or add a node, or name others in the policy's `spares`",
+    "no-spares": "free or add a node, or name other nodes in the policy's `spares`",
     "no-standby": "start a container with cw-standby on a healthy node, as a spare or with that --node-rank",
     "not-recorded": "make room in the state directory",
     "not-watched": "recover it by hand",
     "out-of-moves": "migrate it by hand, or raise `per_hour`",
-    "out-of-tries": "find in the job's log why it does not stay up, then recover it by hand",
+    "out-of-tries": "find in the job's log why the job does not stay up, then recover it by hand",
     "slow-again": "see `cw-snapshot links`, or migrate it by hand",
 }
 """What the user can do about the runner's own reasons not to heal a job, by their code."""
@@ -186,9 +188,9 @@ def recovery_blocker(
     if state.recovering and state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it is still down after {state.tries} tries")
     if state.watched != incarnation and not state.unfinished:
-        return Blocker("not-watched", "it was not running under this policy when it lost them")
+        return Blocker("not-watched", "it was not running under this policy when it lost its nodes")
     if state.tries >= rules.tries:
-        return Blocker("out-of-tries", f"it has used its {rules.tries} tries without staying up")
+        return Blocker("out-of-tries", f"it has used its {rules.tries} recovery tries without staying up")
     if now - state.watched_at > HOUR + _REFRESH:
         return Blocker("not-watched", "no runner has watched it for over an hour; it may have ended since")
     return None

@@ -3,6 +3,9 @@
 It finds the jobs by reading their records. The runner's own list of jobs would not do: building it waits for
 dead nodes, and it drops a job once its surviving ranks crash. Each job has its own asyncio loops, so no take,
 health check or other job delays a recovery. Of several runners, only the leader watches.
+
+The records of finished jobs stay for ever. So the healer asks about only a few jobs at a time that it does
+not know to run, and forgets a job that has ended until its record changes.
 """
 
 from __future__ import annotations
@@ -203,7 +206,10 @@ class Healer:
         except ClusterStoreUnreachableError:
             raise
         except Exception as error:
-            supervisor.log(f"its budget of migrations counts as spent for an hour: {error}")
+            supervisor.log(
+                "it is not migrated for an hour, because the record of its earlier migrations can't be "
+                f"read: {error}"
+            )
             supervisor.save_state(
                 HealingState(moves=[supervisor.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
             )

@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.policy.config.model import HealthSignal, MigrateCon
 
 # From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
 _WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
-_RESET_XIDS = {64: "a row remap failed", 156: "a resource is to be retired"}
+_RESET_XIDS = {64: "a row remap failed", 156: "a faulty part of the GPU is to be retired"}
 """NVIDIA's GPU error codes (Xids) after which the GPU needs a reset, but may work until then."""
 _NVLINK_XIDS = dict.fromkeys(range(144, 150), "NVLink 5 error")
 """NVIDIA's error codes (Xids) for NVLink faults that may be harmless or fatal; NVML's event does not say
@@ -170,7 +170,7 @@ def _gpu_issues(
     gpu: GpuReading, rules: MigrateConfig, window: str, failed: bool
 ) -> Iterator[tuple[str, bool]]:
     if gpu.lost:
-        yield "the driver has lost it", True
+        yield "the driver has lost the GPU", True
     for xid in gpu.xids:
         if meaning := _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid):
             yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
@@ -196,7 +196,7 @@ def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[Health
         node, *words = line.split() or [""]
         if node in nodes:
             reason = "".join(filter(str.isprintable, " ".join(words)))[:200]
-            yield HealthIssue(node, "command", reason or "the health command names it")
+            yield HealthIssue(node, "command", reason or "the health command reports this node")
 
 
 def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[str]:

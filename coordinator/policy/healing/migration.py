@@ -176,7 +176,7 @@ class AutoMigration:
         if not self._is_excused(node, sign, rules):
             supervisor.reset_log_topics(topic)
         self._excused[node, sign] = supervisor.ticks
-        why = f"the probes find no fault of that node, and one on the link {fault.link}: {fault.evidence}"
+        why = f"the probes find no fault of that node, but a fault on the link {fault.link}: {fault.evidence}"
         supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", True)
 
     async def _handle_issues(self, job: ClusterJob, rules: MigrateConfig) -> None:
@@ -224,7 +224,7 @@ class AutoMigration:
             what = f"{kind}s with GPUs can only migrate live"
             return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {other}")
         if rules.live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
-            what = "a live migration of GPUs may lose the job, and it has no snapshot yet"
+            what = "a live migration of GPUs may lose the job, and the job has no snapshot yet"
             return Blocker("no-snapshot", what, f"`cw-snapshot take {job.id} --gpu`")
         pairs, blocker = dict.fromkeys(sources, _NEW_POD), None
         if not in_pods:
@@ -316,11 +316,11 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
     evidence = [str(issue) for issue in attempt.issues]
     if not moved:
         supervisor.save_state(state)
-        blocker = Blocker("interrupted", "the runner that began the migration did not live to see its end")
+        blocker = Blocker("interrupted", "the runner that began the migration ended before the migration did")
         supervisor.alert(_REASON, "not migrated", blocker, evidence)
         return
     route = ", ".join(dict.fromkeys(f"{tree['from']} -> {tree['to']}" for tree in trees))
-    supervisor.log(f"{result} {route}; an earlier runner began this")
+    supervisor.log(f"{result} {route}; an earlier runner began this migration")
     snapshot = job.restored_from if restarted else None
     report = {"job": job.id, "trees": trees, "restarted": restarted, "snapshot": snapshot}
     supervisor.report_success(state, _REASON, evidence, "migrate", {**report, "pause_seconds": None})

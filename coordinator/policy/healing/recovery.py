@@ -2,6 +2,8 @@
 any.
 
 `recovery.failure_detector`, in that command, decides whether a node is really dead.
+
+A recovery by hand is reported like the runner's own.
 """
 
 from __future__ import annotations
@@ -190,8 +192,8 @@ class AutoRecovery:
             fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
             blocker = Blocker("nodes-lost", what, fix)
         elif supervisor.ticks - self._clear_at > _UNCLEAR_ALERT:
-            what = "its containers' trees differ from this machine's record of it"
-            fix = "run the policy on the node of rank 0, or give the cluster a store; then restart the job"
+            what = "what runs in its containers differs from this machine's record of the job"
+            fix = "run the policy on the node of rank 0, or set up a cluster store; then restart the job"
             blocker = Blocker("state-unclear", what, fix)
         if blocker:
             why = _REASON if recovers else "sick node"

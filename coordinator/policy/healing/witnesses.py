@@ -41,7 +41,9 @@ class WitnessWatch:
                     supervisor.events.put_nowait(("warning", "lease", more))
             elif self._warned and not warning:
                 self._warned = False
-                supervisor.log_once(_TOPIC, "its lease would survive the death of a witness again")
+                supervisor.log_once(
+                    _TOPIC, "enough witnesses answer again: its lease would survive the death of a witness"
+                )
 
     async def _check(self, job: ClusterJob) -> WitnessHealth:
         supervisor, checks = self._supervisor, self._supervisor.shared.witness_checks

@@ -45,7 +45,9 @@ def same_step_obstacles(job: RunningJob, rules: JobRules) -> list[Obstacle]:
         return []
     if not wants_same_step(job.labels):
         fix = "give it `--same-step` at its next start from the beginning"
-        return [Obstacle(RECOVER, "not-same-step", "it runs without the hook, and would lose steps", fix)]
+        return [
+            Obstacle(RECOVER, "not-same-step", "it runs without `--same-step`, and would lose steps", fix)
+        ]
     fix = "remove that cause; docs/guides/same-step.md says which jobs can be replayed"
     message = f"it would lose steps: {job.no_replay}"
     return [Obstacle(RECOVER, "not-same-step", message, fix)] if job.no_replay else []
@@ -56,8 +58,8 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
     record that outlives their node.
     """
     if job.hosts and job.namespace and RECOVER in actions_of(rules):
-        fix = "start them with `cw-standby --stay`, and give the job a policy without `on_node_loss`"
-        return [Obstacle(RECOVER, "pods", "Kubernetes replaces pods, and no policy does", fix)]
+        fix = "start the pods with `cw-standby --stay`, and give the job a policy without `on_node_loss`"
+        return [Obstacle(RECOVER, "pods", "lost pods are replaced by Kubernetes, not by a policy", fix)]
     if job.hosts:
         return []
     code, message = "one-machine", "it was not started on a cluster's nodes"

@@ -166,7 +166,7 @@ def unimported_warning(state_dir: Path) -> str:
     jobs = sorted(job.id for job in own if not job.owner.startswith("kubernetes:"))
     named = ", ".join(jobs[:_NAMED_JOBS]) + ", …" * (len(jobs) > _NAMED_JOBS)
     return named and (
-        f"{state_dir} has records of jobs that may run ({named}), but only those in the cluster's store "
+        f"{state_dir} has records of jobs that may run ({named}), but only the records in the cluster store "
         "count. `cw-snapshot cluster import` moves them there"
     )
 

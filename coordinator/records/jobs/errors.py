@@ -7,7 +7,7 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 
 class JobRunsError(CwError):
-    """Job {job} is already running as incarnation {incarnation} below pid {pid}.
+    """Job {job} is already running as incarnation {incarnation}, with pid {pid}.
 
     Fix: `cw-snapshot stop {job}` first. `cw-snapshot run --job-id OTHER` starts a new job beside it.
     """
@@ -21,7 +21,7 @@ class JobRunsError(CwError):
 class JobOutOfSightError(CwError):
     """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
 
-    Fix: run this command there. It will work here once that container has ended.
+    Fix: run this command where the job runs. The command will work here once that container has ended.
     """
 
     code = "job-out-of-sight"
@@ -55,13 +55,13 @@ class JobNotRunningError(CwError):
 
 
 class NodesMayRunJobError(CwError):
-    """An earlier incarnation of job {job} may run on nodes that don't answer; two would write to the same
-    files.
+    """An earlier incarnation of job {job} may run on nodes that don't answer. Two copies of the job would
+    write to the same files.
 
-    Fix: bring these nodes back, or restart their agents, which leaves their jobs running. Or, if you know
-    that the job does not run there, name each with --assume-dead NODE, to `cw-snapshot run`, `restore` or
-    `stop {job}`. `resume-or-run` and containers go on once you remove them from the cluster file; containers
-    also if you mark them as fenced (docs/guides/failures.md).
+    Fix: bring these nodes back, or restart their agents; a restart leaves jobs running. If you know that the
+    job does not run on a node, pass --assume-dead NODE to `cw-snapshot run`, `restore` or `stop {job}`.
+    `resume-or-run` and containers go on once you remove these nodes from the cluster file. Containers also go
+    on once you mark the nodes as fenced (docs/guides/failures.md).
     """
 
     code = "nodes-may-run-job"

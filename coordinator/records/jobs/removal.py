@@ -76,8 +76,8 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
             for store in locked
             for name in (PREPARED_FILE, FOOTPRINT_FILE)
         ):
-            fix = f"`cw-snapshot settle {job}`, where the job was started, finishes it"
-            raise BusyError(job=job, evidence=[f"a migration is not settled on this node; {fix}"])
+            fix = f"to finish it, run `cw-snapshot settle {job}` on the machine where the job was started"
+            raise BusyError(job=job, evidence=[f"an interrupted migration is unfinished on this node; {fix}"])
         # A restored job writes to the log of its first start, which may be in another store's folder.
         if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
             raise JobNotEndedError(job=job)

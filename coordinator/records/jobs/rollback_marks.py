@@ -59,9 +59,13 @@ def save_replay_outcome(state_dir: Path, job: str, report: Mapping[str, Any] | N
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
     """Return what :func:`save_replay_outcome` has kept, or a report that says why there is nothing."""
     if (saved := read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)) is None:
-        return {"reason": "the standby of rank 0 has led no replay"}
+        return {"reason": "rank 0's container has not begun a same-step replay"}
     if saved["report"] is None and not pid_of(saved["leader"]):
-        return {"reason": "the agent of rank 0 has ended before the replay was proven; see the job's log"}
+        return {
+            "reason": (
+                "the agent of rank 0 has ended before the same-step replay was verified; see the job's log"
+            )
+        }
     report: dict[str, Any] | None = saved["report"]
     return report
 

@@ -1,5 +1,10 @@
 """Aborting a running operation, or waiting for its end. An abort signals the command that leads the
 operation, and that command resumes the job. One on another machine is asked through the cluster's store.
+
+A recovery aborts a job's takes and migrations with SIGRTMIN+1. The first signal acts as SIGTERM does, but
+names the recovery in the error. Later signals, after 0.3, 0.8 and 1.8 s, also interrupt the cleanup, which
+may be waiting for the dead node. SIGKILL follows 3 s after the last. A command that is stopped or of an
+earlier release gets SIGTERM, and SIGKILL after 0.3 s.
 """
 
 from __future__ import annotations
@@ -97,7 +102,7 @@ class OperationDiedError(CwError):
 
 
 class OperationSilentError(CwError):
-    """The command of operation {operation} on {host} has died, or is stopped or cut off from the cluster's
+    """The command of operation {operation} on {host} has died, or is stopped or cut off from the cluster
     store{phase}.
 
     Fix: `cw-snapshot ps` shows whether the job runs. `cw-snapshot status` on {host} shows the outcome, if
@@ -109,9 +114,11 @@ class OperationSilentError(CwError):
 
 
 _STATE = {
-    "take": "Guards and agents resume its job. There is no snapshot, unless `list` shows it.",
-    "restore": "Guards and agents kill what it started, unless the whole job had resumed: check `ps`.",
-    "migrate": "Its job resumes on the old nodes or on the new ones: `ps` shows which.",
+    "take": "The job is resumed automatically. The take has made no snapshot, unless `list` shows one.",
+    "restore": (
+        "The restored processes are killed automatically, unless the whole job had resumed: check `ps`."
+    ),
+    "migrate": "The job resumes on the old nodes or on the new nodes: `ps` shows which.",
 }
 
 

@@ -32,7 +32,7 @@ MAX_DOCUMENT_BYTES = 1_000_000
 
 
 class StoreConflictError(CwError):
-    """Another command has changed {key} in the cluster's store meanwhile.
+    """Another command has changed {key} in the cluster store meanwhile.
 
     Fix: repeat the command.
     """
@@ -44,7 +44,7 @@ class StoreConflictError(CwError):
 
 
 class ClusterStoreUnreachableError(CwError):
-    """The cluster's store, {store}, can't be used: {why}
+    """The cluster store, {store}, can't be used: {why}
 
     Fix: bring it back; `cw-snapshot doctor` checks it. Running jobs go on without it.
     """
@@ -55,9 +55,9 @@ class ClusterStoreUnreachableError(CwError):
 
 
 class ClusterStoreDeniedError(ClusterStoreUnreachableError):
-    """The cluster's store, {store}, can't be used with our identity: {why}
+    """The cluster store, {store}, can't be used with this machine's credentials: {why}
 
-    Fix: docs/guides/cluster-store.md says which certificates and roles it needs. Running jobs go on without
+    Fix: docs/guides/cluster-store.md says which certificates and roles are needed. Running jobs go on without
     it.
     """
 
@@ -66,7 +66,7 @@ class ClusterStoreDeniedError(ClusterStoreUnreachableError):
 
 
 class ClusterStoreFullError(ClusterStoreUnreachableError):
-    """The cluster's store, {store}, has reached its quota, and refuses writes.
+    """The cluster store, {store}, has reached its quota, and refuses writes.
 
     Fix: run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, as in
     docs/guides/etcd.md. Running jobs go on without it.
@@ -76,9 +76,11 @@ class ClusterStoreFullError(ClusterStoreUnreachableError):
 
 
 class HoldLostError(CwError):
-    """This process no longer holds {key} in the cluster's store: it was stopped or cut off for too long.
+    """This process no longer holds the lock {key} in the cluster store: the process was suspended or cut off
+    for too long.
 
-    Fix: another command may have taken over. See `cw-snapshot status`, and repeat the command if none has.
+    Fix: another command may have taken over. See `cw-snapshot status`, and repeat your command if no other
+    has taken over.
     """
 
     code = "hold-lost"
@@ -133,7 +135,7 @@ class ClusterStore(ABC):
     def get(self, key: str) -> StoredDocument | None:
         """Return a document, or None if there is none.
 
-        :raises StateDamagedError: it is no JSON object. With the error's field `version`, `put` replaces it.
+        :raises StateDamagedError: it is not a JSON object. `put` replaces it by the error's `version`.
         """
 
     @abstractmethod
@@ -196,7 +198,7 @@ def check_key(key: str, *, document: bool) -> str:
     """Return the key of a document or hold, if it is valid. Callers have checked the names in it already."""
     parts = key.split("/")
     if any(not part or part.startswith(".") or "\0" in part for part in parts):
-        raise InternalError(what=f"{key!r} is no key of the cluster's store")
+        raise InternalError(what=f"{key!r} is not a key of the cluster store")
     if key.endswith(DOCUMENT_SUFFIXES) != document:
         raise InternalError(what=f"{key!r} is not the key of a {'document' if document else 'hold'}")
     return key
@@ -228,14 +230,14 @@ def decode_document(data: bytes | str, where: object, version: str) -> StoredDoc
     """Parse a stored document.
 
     :param where: its file or key, for the error.
-    :raises StateDamagedError: it is no JSON object.
+    :raises StateDamagedError: it is not a JSON object.
     """
     try:
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
         raise StateDamagedError(path=where, why=str(error), version=version) from error
     if not isinstance(document, dict):
-        raise StateDamagedError(path=where, why="it is no JSON object", version=version)
+        raise StateDamagedError(path=where, why="it is not a JSON object", version=version)
     return StoredDocument(document, version)
 
 

@@ -46,7 +46,8 @@ class NotResumedError(CwError):
 
 
 class StrictlyNotResumedError(CwError):
-    """The newest good snapshot {snapshot} of job {job} can't be restored; with --strict no other is tried.
+    """The newest good snapshot {snapshot} of job {job} can't be restored; with --strict, no older snapshot is
+    tried.
 
     Fix: resolve the reported problem, or omit --strict.
     """
@@ -158,7 +159,9 @@ class _Failures:
             self.of_undamaged += [f"{ref.snapshot}: {error.message}", *error.evidence]
         if error.blames == Blame.PERHAPS_SNAPSHOT or error.exit_code in _RESTORE_FAILED:
             self._suspects[ref] = entry
-        self.log(f"{ref.snapshot} can't be restored{', and is marked' if entry['marked'] else ''}: {error}")
+        self.log(
+            f"{ref.snapshot} can't be restored{', and is marked as bad' if entry['marked'] else ''}: {error}"
+        )
 
     def mark_suspects(self, restored: str) -> None:
         """Mark the snapshots whose restore has failed, now that an older one has shown the node to work."""
@@ -166,7 +169,10 @@ class _Failures:
             with suppress(CwError):  # the job runs, whatever becomes of the mark
                 mark_bad(self.repository, ref)
                 entry["marked"] = True
-                self.log(f"{ref.snapshot} is marked: {restored} was restored where it failed")
+                self.log(
+                    f"{ref.snapshot} is marked as bad: it failed on the same machine on which "
+                    f"{restored} was then restored"
+                )
 
 
 def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:

@@ -42,12 +42,17 @@ def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]
     """
     left = grace.total_seconds()
     if expected is None:
-        return True, f"how long a snapshot takes is not known before the first; the grace is {left:.0f} s"
+        return (
+            True,
+            "how long a snapshot takes is not known before the first take; the notice period is "
+            f"{left:.0f} s",
+        )
     if expected <= left:
-        return True, f"a snapshot needs about {expected:.0f} s of the grace of {left:.0f} s"
+        return True, f"a snapshot needs about {expected:.0f} s of the notice period of {left:.0f} s"
     return False, (
-        f"warning: a snapshot needs about {expected:.0f} s, the grace is {left:.0f} s: it would come too "
-        "late. Take regularly too, so that little is lost; each take leaves less for the next to store"
+        f"warning: a snapshot needs about {expected:.0f} s, but the notice period is {left:.0f} s: the "
+        "snapshot would come too late. Also take snapshots on a schedule: less work is then lost, and "
+        "the last take has less data to upload"
     )
 
 
@@ -126,6 +131,6 @@ class PreemptionNotice:
                 if not helps or time.monotonic() - begun >= self.grace.total_seconds():
                     raise
                 if error.message != last_logged:
-                    self.log(f"{error.message} Trying again while the grace lasts")
+                    self.log(f"{error.message} Trying again until the notice period ends")
                 last_logged = error.message
                 time.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())

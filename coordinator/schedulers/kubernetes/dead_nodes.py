@@ -19,8 +19,15 @@ def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
     try:
         if (found := taints(node)) is None:
             known = taints(living) is not None
-            return "" if known else f"Kubernetes knows no {living} either; name agents after their Nodes"
+            return (
+                ""
+                if known
+                else (
+                    f"Kubernetes has no Node of that name, nor the living node {living}; name agents "
+                    "after their Nodes"
+                )
+            )
     except KubernetesApiError as error:
         return error.message
     command = f"kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
-    return "" if OUT_OF_SERVICE in found else f"if it is powered off, `{command}`"
+    return "" if OUT_OF_SERVICE in found else f"if it is powered off, run `{command}`"

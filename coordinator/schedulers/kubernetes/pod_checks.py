@@ -63,7 +63,10 @@ def _of_owner(pod: Any, job: Any) -> Iterator[Finding]:
         owners = ", ".join(PodInfo.from_json(pod).owners) or "nothing"
         fix = "run it as a Job or JobSet with `completionMode: Indexed`"
         yield refusal(
-            "pod-owner", "only an Indexed Job makes a second pod of a rank", f"owned by {owners}", fix
+            "pod-owner",
+            "only an Indexed Job creates the second pod that a rank needs to migrate",
+            f"owned by {owners}",
+            fix,
         )
     elif CONTROLLER not in job["spec"]["selector"].get("matchLabels", {}):
         what = f"the Job does not select its pods by {CONTROLLER}"
@@ -93,7 +96,7 @@ def _of_placement(pod: Any, job: Any) -> Iterator[Finding]:
     """
     template = job["spec"].get("template", {}).get("spec", {}) if job else {}
     if sign := _sign_of_kueue_topology(pod, template):
-        what = "Kueue's topology-aware scheduling has no place for a new pod while this one runs"
+        what = "Kueue's topology-aware scheduling has no place for a new pod while the old pod runs"
         fix = (
             "save the job and have Kueue admit it again (docs/guides/kubernetes.md, Kueue), "
             "or submit it to a ResourceFlavor without topologyName"
@@ -101,7 +104,7 @@ def _of_placement(pod: Any, job: Any) -> Iterator[Finding]:
         yield refusal("pod-kueue-topology", what, sign, fix)
     elif field := _field_that_names_one_node(template):
         what = "the new pod would be bound to the same node"
-        fix = "let the Job's template choose nodes by a label that several have"
+        fix = "let the Job's template choose nodes by a label that several nodes have"
         yield refusal("pod-bound-to-node", what, f"the Job's {field} names one node", fix)
 
 

@@ -1,4 +1,8 @@
-"""Reading and replacing jobs' entries in a shared store, with their parts and their local copies."""
+"""Reading and replacing jobs' entries in a shared store, with their parts and their local copies.
+
+A writer deletes the parts that the entry does not name, which also removes those of a writer that died. A
+reader that misses a part reads the entry again.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,12 @@
 A hold there expires, and its holder may wake up afterwards. So whoever gets a hold first writes a token into
 the job's entry and raises its epoch, and each later write checks that the token is still there. The nodes
 check the epoch (coordinator/cluster/fencing.py).
+
+Whoever gets `JOB.lock` also removes the token of a `JOB.returning` that has expired. A restore's last check
+before it changes files is a checked write too.
+
+A reader deletes a job's key in `active-jobs/` by the version that it saw before it found the job unlocked and
+ended.
 """
 
 from __future__ import annotations

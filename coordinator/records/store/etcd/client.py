@@ -1,6 +1,9 @@
 """Calling an etcd cluster: whichever member answers first, within a deadline, and errors that name the cause.
 
 Every request may reach etcd more than once, so callers send only what is safe to repeat.
+
+The client is grpcio with a few of etcd's messages (`etcd_subset.proto`). etcd's JSON gateway refuses client
+certificates once roles are on, and the Python clients that we tried lack TLS or don't load with our protobuf.
 """
 
 from __future__ import annotations
@@ -228,7 +231,7 @@ class EtcdClient:
             return ClusterStoreDeniedError(store=self.name, why=why, evidence=[details])
         if code in _RETRIED or _TRANSIENT.search(details):
             return None
-        why = "this is no etcd of version 3." if code is grpc.StatusCode.UNIMPLEMENTED else f"{details}."
+        why = "the server is not etcd version 3." if code is grpc.StatusCode.UNIMPLEMENTED else f"{details}."
         return ClusterStoreUnreachableError(store=self.name, why=why, refusal=details)
 
     def _channel(self, endpoint: str) -> grpc.aio.Channel:

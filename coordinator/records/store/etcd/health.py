@@ -103,7 +103,7 @@ async def _examine_member(
     endpoint, header = next(iter(up.items()))
     probe = _Probe(client, endpoint)
     unchecked = [_RIGHTS, _HISTORY, _MEMBERS, _SPACE, _ALARMS]
-    why = "etcd did not tell our certificate"
+    why = "etcd denies that request to this machine's certificate"
     try:
         facts = replace(facts, confined=await probe.is_confined())
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
@@ -245,7 +245,8 @@ def _warnings(facts: EtcdFacts) -> list[str]:
         )
     if facts.authenticates and not facts.confined:
         found.append(
-            f"Our certificate may read etcd's other keys too. Limit its role to the prefix ({_GUIDE})."
+            "This machine's certificate may also read etcd keys that are not cw-snapshot's. Limit its "
+            f"role to the prefix ({_GUIDE})."
         )
     return found
 

@@ -1,4 +1,8 @@
-"""Reading and conditionally writing etcd's keys below our prefix."""
+"""Reading and conditionally writing etcd's keys below our prefix.
+
+One case of a repeated request remains. If a write's answer is lost and the key is then deleted, a replacement
+is reported as a conflict, and a creation happens again.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Source: "Kubernetes API Concepts" in Kubernetes' documentation. No read names a `resourceVersion`, so each
 sees all earlier writes.
+
+Two costs remain. The API server filters a list from all the namespace's ConfigMaps. And a creation that waits
+in a hung server may arrive after the key's deletion.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ _REFUSED = (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND)
 
 
 class KubernetesRefusesError(ClusterStoreDeniedError):
-    """The cluster's store, {store}, refuses: {why}
+    """The cluster store, {store}, refuses: {why}
 
     Fix: apply deploy/kubernetes/base/store.yaml, which has the namespace and its Role. Outside a pod, the
     cluster file's `token_file` needs a valid token of an account with that Role.

@@ -35,7 +35,7 @@ _DATA = "document.json"
 
 
 class NoKubernetesServerError(ClusterStoreUnreachableError):
-    """The cluster's store is in Kubernetes, but this command runs in no pod, and the cluster file names no
+    """The cluster store is in Kubernetes, but this command runs in no pod, and the cluster file names no
     server.
 
     Fix: run it in an agent's pod, or add `server`, `authority` and `token_file` to `store.kubernetes`; see

@@ -198,7 +198,7 @@ def test_the_last_leader_serves_on_while_the_store_is_away(join: Join, store: Cl
         assert store.get.call_count == calls, "it does not wait for the store again"
     a.vote()
     a.documents.write(HEALING, "j", {"a": 1})
-    assert ["keeps taking" in a.told[0], a.told[-1], len(a.told)] == [True, "the cluster's store is back", 3]
+    assert ["keeps taking" in a.told[0], a.told[-1], len(a.told)] == [True, "the cluster store is back", 3]
 
 
 def test_a_leader_deletes_old_histories(join: Join) -> None:

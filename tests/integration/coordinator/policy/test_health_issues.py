@@ -61,7 +61,7 @@ def judge(readings: SensorReadings, failed: bool = False) -> str:
         ("xid", 31, ""),
         ("xid", 92, "GPU 1: Xid 92, many single-bit errors"),
         ("xid", 79, "fatal GPU 1: Xid 79, fell off the bus"),
-        ("status", 15, "fatal GPU 1: the driver has lost it"),
+        ("status", 15, "fatal GPU 1: the driver has lost the GPU"),
     ],
 )
 def test_gpu_signs(sensors: NodeSensors, tmp_path: Path, name: str, value: int, expected: str) -> None:
@@ -73,7 +73,7 @@ def test_gpu_signs(sensors: NodeSensors, tmp_path: Path, name: str, value: int, 
 @pytest.mark.parametrize(("status", "lost"), [(4, False), (8, True), (11, True), (15, True), (999, True)])
 def test_a_gpu_without_a_handle(sensors: NodeSensors, tmp_path: Path, status: int, lost: bool) -> None:
     (tmp_path / "handle").write_text(str(status))
-    assert judge(read(sensors)) == "fatal GPU 1: the driver has lost it" * lost
+    assert judge(read(sensors)) == "fatal GPU 1: the driver has lost the GPU" * lost
 
 
 @pytest.mark.parametrize(

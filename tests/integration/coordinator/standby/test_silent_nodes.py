@@ -110,7 +110,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
                 assert peers.find_remote_standbys(caller, SilentNodes(999), None, lease) == ([], ["n1"])
         caller.requires_proof = False
         caller.standbys.remember_hosts(caller.key, ["n1"])
-        with pytest.raises(NodesMayRunJobError, match="n1: this container has seen the job there"):
+        with pytest.raises(NodesMayRunJobError, match="n1: this container has seen the job on that node"):
             peers.find_remote_standbys(caller, SilentNodes(0))
         records.cluster.save(on_nodes("job"))
         with pytest.raises(NodesMayRunJobError, match="n1: it is up without an agent"):

@@ -78,7 +78,7 @@ def test_the_end_finds_trees_that_others_have_started() -> None:
 
 def test_the_end_tells_where_it_came_when_a_node_is_dead() -> None:
     some = cluster(n1=RUNS, n2=None, n3=IDLE)
-    with pytest.raises(JobMayRunError, match=r"ended on n1, n3\. It may still run on n2: ") as told:
+    with pytest.raises(JobMayRunError, match=r"ended on n1, n3\. It may still run on n2, ") as told:
         end("job", ["n1", "n2", "n3"], some, timedelta())
     assert "--assume-dead" in told.value.fix
     assert cast("Agent", some.nodes["n3"]).ended == [2]
@@ -113,7 +113,7 @@ def test_stop_needs_the_target_of_an_undecided_migration(
     jobs.save_migration(OpenMigration("move", "job", "n2", ["n1", "n2"], asdict(replace(job, nodes=["n2"]))))
     environment = JobEnvironment(JobRecords(tmp_path, jobs), Settings(tmp_path), lambda: some, print)
     handle = ClusterJobHandle("job", environment)
-    with pytest.raises(JobMayRunError, match=r"ended on n1\. It may still run on n2: "):
+    with pytest.raises(JobMayRunError, match=r"ended on n1\. It may still run on n2, "):
         handle.stop(timedelta())
     with pytest.raises(NodesMayRunJobError):
         handle.refuse_if_running()

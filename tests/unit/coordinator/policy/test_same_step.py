@@ -56,7 +56,7 @@ def test_a_job_that_would_lose_steps_is_reported(tmp_path: Path) -> None:
     world = World(tmp_path)
     world.jobs = [RunningJob("llama-1", 0, 0.0, nodes=2, hosts=("n1", "n2"))]
     run_once(world, FIRST_WINS)
-    assert any("(not-same-step): it runs without the hook" in line for line in world.told)
+    assert any("(not-same-step): it runs without `--same-step`" in line for line in world.told)
 
     job, rules = replace(world.jobs[0], labels={"same-step": "on"}), rules_with("same_step: true")
     assert same_step_obstacles(job, rules) == []

@@ -155,7 +155,7 @@ def test_the_steps_of_a_cut(cut):
 def test_ranks_that_stick_are_thawed_and_in_the_end_named(cut):
     told = [rounds(cut, now, {}, {"counts": {"A": 2}}) for now in range(38)]
     assert [t["step"] for t in told if t["step"] != "target"] == ["retry"] * 3 + ["fail"]
-    assert told[-1]["why"] == ["n1 pid 7 made 2 of 3 calls on A"]
+    assert told[-1]["why"] == ["n1 pid 7 made 2 of 3 calls on communicator A"]
 
 
 def test_ranks_may_follow_one_that_has_destroyed_their_communicator(cut):

@@ -25,8 +25,11 @@ def test_files_that_are_refused(tmp_path: Path, authority: CertificateAuthority)
     good.check()
     authority.coordinator().write(tmp_path / "other.pem", tmp_path / "other.key")
     for files, blamed in (
-        ((good.key, good.certificate, good.key), "node.key can't be used: it is no certificate"),
-        ((good.authority, good.certificate, good.certificate), "node.pem can't be used: it is no open"),
+        ((good.key, good.certificate, good.key), "node.key can't be used: it is not a certificate"),
+        (
+            (good.authority, good.certificate, good.certificate),
+            "node.pem can't be used: it is not an unencrypted",
+        ),
         ((good.authority, good.certificate, tmp_path / "other.key"), "it is not the key of"),
     ):
         with pytest.raises(CertificateError, match=blamed):

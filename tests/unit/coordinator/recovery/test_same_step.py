@@ -56,7 +56,7 @@ def test_a_job_is_not_called_ready_after_a_refused_replay(tmp_path, monkeypatch,
     recovery = same_step.SameStepRecovery("a", MagicMock(), ["n1"])
     recovery.rescue([], "s")
     recovery.hand_over_recorded(jobs)
-    doubt = f"in doubt: its last replay was refused: {refusal}"
+    doubt = f"in doubt: its last same-step replay was refused: {refusal}"
     assert hook_states.readiness(jobs.find("a"), MagicMock()).verdict == (doubt if refusal else "ready")
 
 
@@ -67,7 +67,7 @@ def test_nobody_waits_for_the_outcome_of_a_replay_whose_leader_has_died(tmp_path
         f"from {save_replay_outcome.__module__} import *; save_replay_outcome(Path('{tmp_path}'), 'a', None)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
-    assert "has ended before the replay was proven" in replay_outcome(tmp_path, "a")["reason"]
+    assert "has ended before the same-step replay was verified" in replay_outcome(tmp_path, "a")["reason"]
 
 
 def test_rescued_weights_are_removed_with_their_job(tmp_path):

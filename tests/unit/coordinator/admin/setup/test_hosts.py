@@ -24,7 +24,7 @@ def test_names_with_addresses() -> None:
     [
         ("n[1-2]=10.0.0.1", "has 2 name"),
         ("n1=10.0.0.1,n1=10.0.0.2", "two addresses"),
-        ("n1:7431", "a port has an option"),
+        ("n1:7431", "give the port with its own option"),
         ("n1=10.0.0.256", "not an IP address"),
         ("n1=", "not a host name"),
         ("../n1", "not a host name"),
