@@ -3,6 +3,13 @@
 Most switches answer a trace from the port on which it came in, so an address is a link. Others answer from
 one address, and a link is then a pair of them. Where routes can't be traced, only the links of NICs and of
 their groups are left.
+
+A dead flow's trace counts only if the NIC's arriving flows get past the hop where that trace ends, and no
+dead flow to the same first-hop address gets further.
+
+Where switches answer from one address, parallel links merge. Where nothing arrives and traces end early, one
+link stands for all that lies behind the last switch that answers. DNS often names ports, so its names are
+only shown, and never join addresses into a switch.
 """
 
 from __future__ import annotations
@@ -127,15 +134,17 @@ def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags,
             continue
         if not routed.any():
             reasons[name] = (
-                "no router lies between its NICs: it is one Ethernet segment, InfiniBand or a tunnel"
+                "no router lies between the NICs: the network is one Ethernet segment, InfiniBand or a tunnel"
             )
         elif flows.varying[routed].mean() > _VARYING_SHARE:
-            reasons[name] = "its flows have no fixed routes: it sprays packets, or routes adaptively"
+            reasons[name] = (
+                "the probes have no fixed routes: the network sprays packets, or routes adaptively"
+            )
         elif (whole | flows.moved)[routed].mean() < 0.5:
             if (whole & routed & (flows.hops > 1)).any():
                 partly |= of_nic == number
             else:
-                reasons[name] = "its routers do not answer traces, or not yet"
+                reasons[name] = "the network's routers do not answer traces, or not yet"
         hidden |= own & (name in reasons)
     return reasons, hidden, partly
 
@@ -156,8 +165,14 @@ class _Builder:
         self._leaf, nics = self._owner[first], np.arange(count)
         self.links: list[tuple[Integers, Integers, Integers]] = []
         self.columns: list[Integers] = [flows.source, count + flows.target]
-        self._add(LinkKind.NIC, nics, self._leaf, first)
-        self._add(LinkKind.NIC, self._leaf, nics)
+        # A bonded NIC has one link for both of its leaves, so neither leaf may be named as that link's end.
+        entered = self._owner[flows.routes[:, 0]]
+        bonded = np.isin(
+            nics, flows.source[(entered != self._unseen) & (entered != self._leaf[flows.source])]
+        )
+        self._only_leaf = np.where(bonded, self._unseen, self._leaf)
+        self._add(LinkKind.NIC, nics, self._only_leaf, np.where(bonded, -1, first))
+        self._add(LinkKind.NIC, self._only_leaf, nics)
 
     def add_switch_links(self, named: Flags) -> None:
         before, after = self._routes[:, :-1], self._routes[:, 1:]
@@ -166,6 +181,10 @@ class _Builder:
         shared = self._shared_addresses(before, after, named)
         keys = after * len(self.names) + np.where(shared[after], self._owner[before], 0)
         _, sample, link = np.unique(keys, return_index=True, return_inverse=True)
+        # A link's source is named after a flow that has answered for its own first hop, if there is any.
+        answered = np.flatnonzero(~self._flows.assumed[np.nonzero(crossed)[0]])
+        links, firsts = np.unique(link[answered], return_index=True)
+        sample[links] = answered[firsts]
         columns = np.full(crossed.shape, -1)
         port = after[sample]
         columns[crossed] = link + self._add(
@@ -195,7 +214,8 @@ class _Builder:
         cut = (flows.hops < 0) & (length > 0) & (last != leaf) & (leaf != self._unseen)
         sources, link = np.unique(last[cut], return_inverse=True)
         # The next switch is known if it must be the same leaf for all these flows.
-        following = np.where(length + 1 == flows.hops.max(initial=0), leaf, self._unseen)[cut]
+        before_leaf = length + 1 == flows.hops.max(initial=0)
+        following = np.where(before_leaf, self._only_leaf[flows.target], self._unseen)[cut]
         targets = np.zeros(len(sources), np.int64)
         targets[link] = following
         targets[link[following != targets[link]]] = self._unseen

@@ -58,6 +58,8 @@ class FlowReadings:
     moved: Flags
     """Whether its route has changed while it was read."""
     varying: Flags
+    assumed: Flags
+    """Whether its first hop was only taken over from other flows of its NIC."""
     sent: Integers
     lost: Integers
     lost_small: Integers
@@ -99,6 +101,8 @@ def join_readings(
     missing = np.clip(sent_before - highest, 0, own("recent")) * steady[target]
     addresses, routes = _routes(answers)
     lost = theirs("lost")
+    columns = (answer["flows"] for answer in answers.values())
+    assumed = chain.from_iterable(one.get("assumed", [0] * len(one["id"])) for one in columns)
     return FlowReadings(
         nics=[
             ProbedNic(node, nic["name"], nic["address"], nic["network"], nic["carrier"]) for node, nic in nics
@@ -111,6 +115,7 @@ def join_readings(
         hops=theirs("hops"),
         moved=own("revision") != own("revision", earlier),
         varying=own("varying") > 0,
+        assumed=np.fromiter(assumed, np.bool_)[kept],
         sent=theirs("expected") + missing,
         lost=lost + missing,
         lost_small=lost - theirs("lost_full"),

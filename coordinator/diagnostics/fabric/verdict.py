@@ -1,6 +1,11 @@
 """What the probes say: which links are faulty, or that the network is clear, or why that is unsure. Pure.
 
 A link is named only if no other explains its probes as well. "Clear" holds only for links that were seen.
+
+"Clear" needs more than that no link is named: no link may score 8 against the least usual rate (more in a
+large fabric, where chance gives higher scores), and 300 probes must have crossed each NIC's links, and 99 %
+of all links on the routes. The bound on loss is 3/n for a link that has lost none of n probes, and rises with
+each loss (95 %).
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ import numpy as np
 from cw_snapshot.coordinator.diagnostics.fabric.clocks import PairDelays
 from cw_snapshot.coordinator.diagnostics.fabric.links import UNSEEN, LinkKind, LinkTable
 from cw_snapshot.coordinator.diagnostics.fabric.locate import SuspectLinks, find_suspects, link_totals
-from cw_snapshot.coordinator.diagnostics.fabric.readings import FlowReadings
+from cw_snapshot.coordinator.diagnostics.fabric.readings import FlowReadings, Integers
 from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
 from cw_snapshot.errors import ExitCode
 
@@ -267,13 +272,16 @@ class FabricAnalysis:
         table = self.table
         probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
         floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
-        for suspect in find_suspects(table.paths, probes, bad, len(table.kinds), floor):
+        suspects = list(find_suspects(table.paths, probes, bad, len(table.kinds), floor))
+        unproven = self._unproven(suspects, probes, bad, floor)
+        for suspect in suspects:
             numbers = suspect.links[:MAX_CANDIDATES]
             links = [self._link(number, self.look_up) for number in numbers]
             evidence = self._evidence(symptom, suspect)
             fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
             # With few routes known, a NIC may only seem to be what the bad flows have in common.
             premature = links[0].kind == "nic" and bool(table.partly_traced[numbers[0] % len(flows.nics)])
+            premature = premature or numbers[0] in unproven
             certain = suspect.certain and not premature
             if premature:
                 evidence += "; routers have answered only some traces, so probe for longer"
@@ -283,7 +291,9 @@ class FabricAnalysis:
                 found.doubts.append(InconclusiveFinding(evidence, links))
                 if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
                     found.unnamed.append(
-                        replace(fault, evidence=f"{evidence}; or on another between switches")
+                        replace(
+                            fault, evidence=f"{evidence}; the fault may be on another link between switches"
+                        )
                     )
             found.affected |= self._affected(links[0], suspect)
             found.marks |= {number: found.marks.get(number) or certain for number in numbers}
@@ -295,6 +305,21 @@ class FabricAnalysis:
             what = "lost" if symptom == "loss" else "late"
             where = "on flows whose route is changing, or has a switch that does not answer traces"
             found.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
+
+    def _unproven(
+        self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, floor: float
+    ) -> set[int]:
+        """Return the suspected links at a first hop that can't be named without the flows whose first hop is
+        assumed. Those flows may pass the other leaf of a bonded NIC.
+        """
+        table, assumed = self.table, self.flows.assumed
+        source, target = table.tiers[table.ends].T
+        at_first_hop = np.where(table.kinds == LinkKind.NIC, target, source) == 1
+        links = {int(one.links[0]) for one in suspects if one.certain and at_first_hop[one.links[0]]}
+        if not links or not assumed.any():
+            return set()
+        proven = find_suspects(table.paths, probes * ~assumed, bad * ~assumed, len(table.kinds), floor)
+        return links - {int(one.links[0]) for one in proven if one.certain}
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
         """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
@@ -330,9 +355,12 @@ class FabricAnalysis:
             and suspect.probes > 4 * suspect.bad
             and not flows.lost_small[own].any()
         ):
-            parts.append("only full-sized ones, so compare the MTUs")
+            parts.append("only full-sized probes are lost, so compare the MTUs")
         if self.table.kinds[suspect.links[0]] == LinkKind.TRACES_END:
-            parts.append("their traces end there, so check the next link, the next switch and its link back")
+            parts.append(
+                "the traces of these flows end at this link's first switch, so check the next link, "
+                "the next switch and its link back"
+            )
         return "; ".join(parts)
 
     def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:
@@ -377,7 +405,8 @@ class FabricAnalysis:
             )
             if nodes:
                 yield InconclusiveFinding(
-                    f"queues can't be seen: no timestamps of {', '.join(nodes)} yet, or none from its driver"
+                    f"queues can't be seen: probes from {', '.join(nodes)} have no timestamps yet, "
+                    "or the NIC's driver gives none"
                 )
 
     def _drawn(self, marks: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:

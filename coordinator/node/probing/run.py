@@ -50,7 +50,7 @@ _counts_of = attrgetter(*COUNTS)
 class NotProbingError(CwError):
     """The node does not probe: {why}.
 
-    Fix: if it should, run `cw-snapshot network probe` again.
+    Fix: if the node should probe, run `cw-snapshot network probe` again.
     """
 
     code = "not-probing"
@@ -257,6 +257,7 @@ class NodeProbeRun:
             "nic": [nic["number"] for nic in nics for _ in nic["flows"]],
             "peer": [flow["peer"] for flow in self._flows],
             "varying": [int(one.varying) for one in tracers],
+            "assumed": [int(one.assumed) for one in tracers],
             "their_epoch": [flow.epoch for flow in self._incoming],
             "highest": [flow.highest for flow in self._incoming],
             "hops": [flow.hops for flow in self._incoming],

@@ -3,6 +3,10 @@
 Switches answer only so many traces a second, and none beyond a dead link. So a silent hop is asked again at
 growing intervals, and meanwhile keeps its last answer. Linux answers each host once a second, after a burst
 of 6. So the flows of a NIC share those answers, and the traces that matter most go first.
+
+Suspected flows go first, then unknown hops, then repeats. Repeats reveal packet spraying, so the limit delays
+that finding. When a flow leaves a router, the NIC's other flows through that router have no route until they
+are answered again.
 """
 
 from __future__ import annotations
@@ -30,7 +34,9 @@ _LEARNING_SECONDS = 2.0
 _URGENT_PAUSE = 4.0
 """Meanwhile suspected flows get one answer in so many seconds, or frequent verdicts would take all."""
 _LEAST_AGREEING = 4
-"""So many answers must agree before a first hop counts for all flows: a bonded NIC may have two leaves."""
+"""So many answers must agree before a first hop is assumed for the NIC's other flows, so that their later
+hops can be traced. A bonded NIC may have two leaves, so each flow is still asked for its own first hop.
+"""
 
 
 class _Need(IntEnum):
@@ -61,6 +67,8 @@ class FlowTracer:
     revision: int = 0
     """Rises whenever a hop is new or different."""
     varying: bool = False
+    assumed: bool = False
+    """Whether only other flows of the NIC have answered for the first hop."""
     _questions: dict[int, _Question] = field(default_factory=dict)
     _asked: int = 0
     _changes: int = 0
@@ -86,7 +94,8 @@ class FlowTracer:
     @property
     def untried(self) -> bool:
         """Whether the pass still has a hop to ask for that has not been silent."""
-        return bool(self._asked) or any(not question.tries for _, question in self._open_questions())
+        questions = (one for ttl, one in self._open_questions() if ttl > 1 or not self.assumed)
+        return bool(self._asked) or any(not question.tries for question in questions)
 
     @property
     def urgent(self) -> bool:
@@ -120,9 +129,22 @@ class FlowTracer:
     def note(self, address: str | None, now: float) -> None:
         """Take the answer to the last trace, or None if there is none."""
         ttl, self._asked = self._asked, 0
-        self.learn(ttl, address, now)
+        if ttl == 1 and address is not None and ttl in self._questions:
+            self.assumed = False
+        self._learn(ttl, address, now)
 
-    def learn(self, ttl: int, address: str | None, now: float) -> None:
+    def assume(self, address: str, now: float) -> None:
+        """Take the first hop on which other flows agree. It never replaces this flow's own answer."""
+        if (question := self._questions.get(1)) is None:
+            return
+        if 1 not in self.route:
+            self._learn(1, address, now)
+            self.assumed = True
+            self._questions.setdefault(1, question).answers = 1
+        elif self.hops[1] == address and not self.assumed:
+            self._learn(1, address, now)
+
+    def _learn(self, ttl: int, address: str | None, now: float) -> None:
         """Take an answer for a hop, if that hop is still asked for."""
         if (question := self._questions.get(ttl)) is None:
             return
@@ -213,7 +235,7 @@ class NicTracer:
                     flow.doubt(ttl, address)
         if first_hop and self._shares_first_hop():
             for flow in self.flows:
-                flow.learn(1, first_hop, now)
+                flow.assume(first_hop, now)
         self._asked = [0] * len(self.flows)
 
     def _shares_first_hop(self) -> bool:
