@@ -39,7 +39,9 @@ MAX_SKEW = timedelta(seconds=2)
 """A clock that NTP keeps is never off by this much."""
 _OURS = "this machine"
 _UPGRADE = "install the same version of cw-snapshot on all machines, and restart the agents"
-_SAME_REPOSITORY = "mount the same file system at that path on every node, or give each access to the bucket"
+_SAME_REPOSITORY = (
+    "mount the same file system at that path on every node, or give each node access to the bucket"
+)
 _MOST_SHOWN = 8
 """How many different details one finding lists."""
 
@@ -62,8 +64,15 @@ def check_nodes(
     try:
         ours = certificates_json(cluster.identity)
         if COORDINATOR not in common_names(cluster.identity.current().certificate):
-            what = f"{cluster.identity.certificate} is not for {COORDINATOR}, so no agent accepts it"
-            return [refusal("certificates", what, "", "name the coordinator's files in the cluster file")]
+            what = (
+                f"{cluster.identity.certificate} is not for {COORDINATOR}, "
+                "so no agent accepts this certificate"
+            )
+            return [
+                refusal(
+                    "certificates", what, "", "name the coordinator's certificate and key in the cluster file"
+                )
+            ]
     except CwError as error:
         return [refusal("certificates", error.message, "", error.fix)]
     with cluster.connect(list(cluster.nodes)) as clients:
@@ -123,7 +132,10 @@ def _agents(described: Mapping[str, wire.NodeFacts | CwError], out_of_service: s
         if isinstance(facts, NodeCertificateError):
             yield node, refusal("certificates", "TLS fails with some agents", error_reason(facts), facts.fix)
         elif isinstance(facts, NodeUnreachableError) and node in out_of_service:
-            what, fix = "some nodes that are off or drained don't answer", "check again when they are back"
+            what, fix = (
+                "some nodes that are off or drained don't answer",
+                "check again when these nodes are back",
+            )
             yield node, Finding("agents", Severity.WARNING, what, "", fix)
         elif isinstance(facts, NodeUnreachableError):
             yield node, refusal("agents", "some agents don't answer", error_reason(facts), facts.fix)
@@ -150,8 +162,10 @@ def _expiry(certificates: Mapping[str, CertificatesJson]) -> NodeFindings:
             fix = "`cw-snapshot cluster issue --all` renews them; agents reload them by themselves"
             problems.append((f"some certificates expire {within}", f"on {_day(one['expires'])}", fix))
         if one["not_loaded"]:
-            what = "some agents keep their old certificates, since the new files are bad"
-            problems.append((what, one["not_loaded"], "copy the node's files again"))
+            what = "some agents keep their old certificates, since the new files can't be loaded"
+            problems.append(
+                (what, one["not_loaded"], "copy the node's certificate and key to the node again")
+            )
         for problem in problems:
             yield node, Finding("certificates", Severity.WARNING, *problem)
 
@@ -163,7 +177,7 @@ def _versions(
     for node, answer in asked.items():
         theirs = facts[node].version
         if isinstance(answer, CwError) and is_too_old(answer):
-            what = "some agents are too old to check their expiry, clock, ports and repository"
+            what = "some agents are too old to check their certificate's expiry, clock, ports and repository"
             yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
         elif isinstance(answer, CwError):
             yield (
@@ -171,7 +185,7 @@ def _versions(
                 refusal("agents", "some agents could not be checked", error_reason(answer), answer.fix),
             )
         elif theirs != ours:
-            what = f"some agents have another version than this machine's {ours}"
+            what = f"some agents have another version than this machine, which has {ours}"
             yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
 
 
@@ -184,7 +198,10 @@ def _clocks(checkups: Mapping[str, NodeCheckup]) -> NodeFindings:
 
 
 def _ports(probed: Mapping[str, PortsAnswer | CwError]) -> NodeFindings:
-    tcp = "TCP is blocked between some nodes, so migrations fail, and takes store common data again"
+    tcp = (
+        "TCP is blocked between some nodes, so migrations fail, "
+        "and a take uploads data that nodes share more than once"
+    )
     udp = "UDP is blocked between some nodes, so leases run out, and migrations are refused"
     for node, answer in probed.items():
         if isinstance(answer, CwError):
@@ -218,7 +235,7 @@ def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None
             return None
         what, evidence = "a node can't reach the repository", error_reason(answer)
     elif answer["fingerprint"] != ours:
-        what, evidence = "a node has another repository in the place of ours", ""
+        what, evidence = "a node finds a different repository at this location than this machine does", ""
     elif answer["unwritable"]:
         what, evidence = "a node can't write to the repository", answer["unwritable"]
     else:

@@ -24,8 +24,9 @@ _CODE = "restored-flows"
 _NODES = 4
 """How many nodes are tested. A few are enough, because a cluster has one kind of network."""
 _FIX = (
-    "let the network pick up such flows: Calico without its eBPF mode, no firewall rule against new "
-    "connections without a SYN, and net.netfilter.nf_conntrack_tcp_loose = 1; see docs/guides/kubernetes.md"
+    "let the network accept TCP flows that begin without a SYN: run Calico without its eBPF mode, "
+    "remove firewall rules against such flows, and set net.netfilter.nf_conntrack_tcp_loose = 1; "
+    "see docs/guides/kubernetes.md"
 )
 
 

@@ -76,7 +76,7 @@ def check_cluster(
 
 
 def check_store(settings: Settings) -> list[Finding]:
-    """Examine the cluster's store, if the cluster file names one."""
+    """Examine the cluster store, if the cluster file names one."""
     from cw_snapshot.coordinator.records.store.opening import open_store
 
     try:
@@ -86,10 +86,10 @@ def check_store(settings: Settings) -> list[Finding]:
     if not store.shared:
         return []
     health = store.health()
-    state = Finding("cluster-store", Severity.OK, f"the cluster's store, {store.name}: {health.summary}")
+    state = Finding("cluster-store", Severity.OK, f"the cluster store, {store.name}: {health.summary}")
     if not health.usable:
-        what = f"the cluster's store, {store.name}, can't be used"
-        fix = "see docs/guides/cluster-store.md. Running jobs go on without it."
+        what = f"the cluster store, {store.name}, can't be used"
+        fix = "see docs/guides/cluster-store.md. Running jobs go on without the cluster store."
         state = Finding("cluster-store", Severity.REFUSAL, what, health.summary, fix)
     return [
         *([state] if health.usable or not health.failures else []),

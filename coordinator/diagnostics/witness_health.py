@@ -43,11 +43,17 @@ class WitnessHealth:
         named = f"{'job' if len(jobs) == 1 else 'jobs'} {first_names(jobs, _NAMED_JOBS)}"
         fix = f"Bring back the agent on {' or '.join(self.silent)}"
         if self.margin < 0:
-            return f"{self}: the lease of {named} is not renewed, and will end it. {fix} at once."
+            return (
+                f"{self}: the lease of {named} is not renewed. "
+                f"A job is killed when its lease runs out. {fix} at once."
+            )
         return (
-            f"{self}: one more dead witness ends {named}, however healthy. {fix}, and restart no other "
-            "witness until then. If they are gone for good, `take --stop` and `restore` give a job new "
-            "witnesses; without a store, first name those in the cluster file's `witnesses`."
+            f"{self}: one more dead witness ends {named}, even if all ranks are healthy. {fix}, "
+            "and restart no other "
+            "witness until then. If the silent witnesses are gone for good, "
+            "`take --stop` and `restore` give a job new "
+            "witnesses. Without a cluster store, "
+            "first name the new witnesses in the cluster file's `witnesses`."
         )
 
 

@@ -103,8 +103,8 @@ class NotCoordinatorError(CwError):
 
 
 class OldEpochError(CwError):
-    """An operation on job {job} was refused as stale: it has number {epoch}, and a newer one ({seen}) has
-    already begun on this node.
+    """An operation on job {job} was refused as stale: the operation has number {epoch}, and a newer operation
+    ({seen}) has already begun on this node.
 
     Fix: run the command again.
     """
@@ -116,7 +116,7 @@ class OldEpochError(CwError):
 
 
 class WorkerDiedError(CwError):
-    """The process that ran the operation on this node died ({how}); its guard repairs the node.
+    """The process that ran the operation on this node died ({how}). Its guard process cleans up the node.
 
     Fix: see {log} and the guard.log beside it.
     """

@@ -68,7 +68,9 @@ def start(node: str, settings: Settings, address: str) -> None:
             try:
                 sweep(cache, settings.state_dir, time.time())
             except (OSError, CwError) as error:
-                logging.getLogger(__name__).warning("warning: the cache can't be swept: %s", error)
+                logging.getLogger(__name__).warning(
+                    "warning: old data can't be removed from the cache: %s", error
+                )
 
     threading.Thread(target=keep_sweeping, name="cache-sweep", daemon=True).start()
 

@@ -162,7 +162,7 @@ def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
             break
         if now() > give_up:
             silent = [f"{w} (UDP {at})" for w, at in lease.witnesses.items() if w not in renewer.granted]
-            return _reply(f"no grant from {', '.join(silent) or 'a majority in time'}")
+            return _reply(f"no grant from {', '.join(silent) or 'a majority of the witnesses in time'}")
     kill_timer.set(deadline)
     try:
         _call("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)

@@ -44,7 +44,8 @@ class NotGuardedError(CwError):
 class ContainerLeaseError(CwError):
     """Job {job} runs in containers, which can't get a lease in this way.
 
-    Fix: give `--lease` to each container's cw-standby. Pods have none: Kubernetes says when they are dead.
+    Fix: give `--lease` to each container's cw-standby. Pods need no lease, because Kubernetes reports when a
+    pod is dead.
     """
 
     code = "container-lease"
@@ -62,7 +63,7 @@ class LeaseGuardProcess:
     def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
         self._job, self._tree = lease["job"], tree
         if (traced := lookup.namespace_init(init)) is None:
-            raise NotGuardedError(tree=tree, job=self._job, why="it has no pid namespace of its own")
+            raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
         request = {"lease": lease, "node": node, "tree": tree, "init": traced}
         # Not in the job's record: snapshots and `ps` would show the key.
         kept = {"lease": lease, "init": [init, procfs.read_stat(init).starttime], "traced": traced}
@@ -142,7 +143,9 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
             if record.standby and not question.get("for_standby"):
                 raise ContainerLeaseError(job=job)
             if (store.folder(job) / PREPARED_FILE).exists():
-                raise BusyError(job=job, evidence=["its tree here waits for the outcome of a migration"])
+                raise BusyError(
+                    job=job, evidence=["the job's tree on this node waits for the outcome of a migration"]
+                )
             if (held := lease_of(store, record)) is None:
                 for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
                     old_addresses.exempt_port(
@@ -150,7 +153,7 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                     )  # tables of older versions don't know the guard's mark
                 LeaseGuardProcess(lease, node, store, tree, _watched_pid(record), Path(record.log)).confirm()
             elif held["serial"] != lease["serial"]:
-                raise NotGuardedError(tree=tree, job=job, why="it is guarded under another lease")
+                raise NotGuardedError(tree=tree, job=job, why="the tree already runs under another lease")
         except (CwError, ProcessLookupError):
             if not (question["new"] and store.find(job).state is JobState.ENDED):
                 raise

@@ -87,7 +87,11 @@ class LeaseWitness:
                 except (OSError, CwError) as error:  # the guards that are on disk still get their grants
                     if name not in self._warned:
                         self._warned.add(name)
-                        _log.warning("warning: new guards of job %s get no lease: %s", name, error)
+                        _log.warning(
+                            "warning: this witness grants no lease to newly started trees of job %s: %s",
+                            name,
+                            error,
+                        )
             grants = [self._grant(asked) if asked else None for asked in requests]
             self._sweep()
             return grants

@@ -209,7 +209,10 @@ class OperationWorker:
             except queue.Empty:
                 if self._seconds_left(participant):
                     continue
-                why = f"no GO came within {participant.pause_limit:g} s: the job resumes by itself"
+                why = (
+                    f"the coordinator did not end the pause (no GO) within {participant.pause_limit:g} s: "
+                    "the job resumes by itself"
+                )
                 self._react(participant, self._barrier.lose_coordinator(why))
                 continue
             if isinstance(message, PhaseCommand):
@@ -370,7 +373,10 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
         return nullcontext()
     lock = tree_store(settings.state_dir, begin.tree).lock_path(begin.job)
     if lock.with_name(PREPARED_FILE).exists():
-        waits = f"its tree here waits for the outcome of a migration: `cw-snapshot settle {begin.job}`"
+        waits = (
+            "the job's tree on this node waits for the outcome of a migration: "
+            f"run `cw-snapshot settle {begin.job}`"
+        )
         raise BusyError(job=begin.job, evidence=[waits])
     return job_lock(lock, begin.job)
 

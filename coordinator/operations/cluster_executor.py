@@ -132,7 +132,7 @@ class ClusterExecutor(Executor):
         jobs = self.store.cluster
         record = current_record(jobs, self.job(job), self.cluster)
         if record.nodes != self.nodes:
-            raise BusyError(job=job, evidence=["it has just been moved to other nodes"])
+            raise BusyError(job=job, evidence=["the job has just been moved to other nodes"])
         if jobs.outage(job):
             answers_of(trees_of_copy(jobs, record, tree_states(record, self.cluster), self.cluster))
         return record
@@ -273,7 +273,10 @@ class ClusterExecutor(Executor):
     def check_take(self, request: TakeRequest) -> dict[str, int]:
         if request.collapse:
             raise UsageError(
-                what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
+                what=(
+                    f"job {request.job} runs on nodes of a cluster; "
+                    "--collapse works only for a job that was started without --nodes"
+                )
             )
         self.nodes = current_record(self.store.cluster, self.job(request.job), self.cluster).nodes
         return {}
@@ -358,7 +361,10 @@ class ClusterExecutor(Executor):
         with suppress(HoldLostError):  # the snapshot is durable all the same
             if jobs.mark_stop_requested(self.job(job)).stop_asked or not jobs.shared:
                 return []
-        return [f"the cluster's store has not recorded the job's end; `cw-snapshot stop {job}` does, later"]
+        return [
+            "the cluster store has not recorded the job's end; "
+            f"run `cw-snapshot stop {job}` when the cluster store is back"
+        ]
 
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         silent = {
@@ -367,8 +373,8 @@ class ClusterExecutor(Executor):
             if participant in done.silent
         }
         return [
-            f"the tree on {node} may still run, and continues without the others: {why}. "
-            f"`cw-snapshot stop {job}` ends it"
+            f"the tree on {node} may still run, and continues without the job's other trees: {why}. "
+            f"`cw-snapshot stop {job}` ends that tree"
             for node, why in self._kill(job, self.job(job).incarnation, silent).items()
         ]
 

@@ -35,7 +35,7 @@ class ContainerSnapshotError(CwError):
 class HostSnapshotError(CwError):
     """Snapshot {snapshot} was not taken from a container, and can't be restored into one.
 
-    Fix: restore it without --into, or give the container another job id.
+    Fix: restore the snapshot without --into, or give the container another job id.
     """
 
     code = "host-snapshot"
@@ -43,7 +43,8 @@ class HostSnapshotError(CwError):
 
 
 class OtherOwnersContainerError(CwError):
-    """Snapshot {snapshot} belongs to {owner}, and the container to {other}, who could read its memory.
+    """Snapshot {snapshot} belongs to {owner}, and the container to {other}, who could then read the job's
+    memory.
 
     Fix: start the container as the job's owner.
     """
@@ -67,11 +68,11 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
     if not old:
         raise HostSnapshotError(snapshot=commit.snapshot)
     several = (
-        f"start them with `cw-standby --nnodes {len(old)}` in front of the command "
+        f"start the containers with `cw-standby --nnodes {len(old)}` in front of the command "
         "(docs/guides/containers.md)."
     )
     one = (
-        "start one with the same user and volumes that runs `sleep infinity`, then "
+        "start a container that runs `sleep infinity`, with the same user and volumes. Then run "
         f"`cw-snapshot restore {commit.snapshot} --into CONTAINER`. Or use cw-standby "
         "(docs/guides/containers.md)."
     )

@@ -3,6 +3,21 @@ to nodes that it ran on before (docs/internals/routes.md). No I/O.
 
 A job learns most addresses at its start, so those of a tree's *first node* belong to that tree for good.
 While another tree runs there they can't be redirected as a whole, because that tree must be reachable too.
+
+If the spare of a recovery is a tree's first node, that tree returns to it, and leaves its own node to the
+lost tree. Nothing is redirected there.
+
+If `restore --nodes` or `migrate` gives a tree's first node to another tree, the TCP ports on which only the
+first tree listens are redirected to the first tree, and a note names them. If another program on the node
+listens on such a port, the command refuses. A recovery does the same if the surviving tree is refused on its
+first node, for example for a file that only its present node has.
+
+When the other tree has left that node again, its addresses lead to the first tree, except for the ports on
+which only the other tree listens. The addresses of any other node that a tree has left mean the tree that
+gets the node. A note says so if the old tree has listeners.
+
+The table of old addresses has one entry for each address that the job has had and left, however often it has
+moved. No entry is dropped, since the job may remember any address.
 """
 
 from __future__ import annotations

@@ -1,4 +1,18 @@
 // The base class of Sender and Receiver: a communicator's lanes, their failures, and when to give up.
+//
+// Timeouts run while no lane is left. They also run while lanes open and die within 5 s without carrying anything, as
+// happens when large packets are dropped.
+//
+// A refused connection means that the peer's host is up but its process is not. Each refusal counts for the time
+// since the previous one, at most 500 ms. When they add up to `CWSNAP_NET_GONE_S`, the peer is gone. Silence proves
+// nothing, since the network may be down.
+//
+// A receiver opens no lanes. Without a lane, it probes the peer's port every 500 ms, and counts a greeting as a
+// refusal too (`receiver.cc`). After a quiesce, a process ignores refusals until a lane has reopened, because the
+// peer may still be quiesced.
+//
+// Disabled NICs: a communicator closes its lanes on a disabled NIC once another lane is open. It dials and accepts
+// there only after 500 ms without any lane. The peer needs to know nothing: it sees a lost lane, and dials in vain.
 #pragma once
 
 #include <atomic>

@@ -1,4 +1,8 @@
 // The receiving end: finds the buffer of every message, and puts each byte there once.
+//
+// A chunk may arrive over two lanes. The receiver looks up the destination before each read, and discards the bytes
+// once the other copy is complete. After a message is acknowledged, the buffer belongs to the user again, so the
+// sender finishes any copy on a slow lane with zeros.
 #pragma once
 
 #include <deque>

@@ -1,5 +1,12 @@
 // The sending end: cuts messages into chunks, lets every lane take the next one, and keeps each until the
 // peer has it.
+//
+// A lane's window starts at one chunk, and grows to two if that takes under 50 ms. It grows by one while chunks take
+// at most 1.5 times the shortest time, and shrinks by one at twice that time. A chunk that takes over 100 ms halves
+// the window. An idle lane resends the oldest chunk that another lane has not delivered for 100 ms.
+//
+// The connector redials every 50 to 300 ms for the life of the communicator, and immediately when netlink reports a
+// link. It never waits for an old connection, which could take seconds to recover.
 #pragma once
 
 #include <deque>

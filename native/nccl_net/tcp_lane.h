@@ -1,4 +1,9 @@
 // A lane that is one TCP connection.
+//
+// While a lane has unacknowledged data, the plugin checks its TCP_INFO every 20 ms. The lane is dead if two checks in
+// a row find unanswered retransmissions or zero-window probes, and no acknowledgement for 150 ms. A paused peer's
+// kernel still answers, but only every 500 ms, so that case needs more evidence. If our own thread has not run for a
+// while, it skips the round.
 #pragma once
 
 #include <vector>

@@ -133,7 +133,9 @@ class NetworkAuditor:
                 self._test_network(live, networks)
         found.findings["cluster"] += judge.cluster(self._result(cluster, "cluster") or [])
         for part in PARTS:
-            found.findings[part] = found.findings[part] or [judge.not_checked("too few nodes are left")]
+            found.findings[part] = found.findings[part] or [
+                judge.not_checked("too few nodes are left to test the network")
+            ]
         found.seconds = time.monotonic() - self._began
         return found
 

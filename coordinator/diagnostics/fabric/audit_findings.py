@@ -80,7 +80,10 @@ def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) 
             majority = 2 * len(most) > len(nics)
             odd = [f"{_nics(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)]
             evidence = _listed(odd, "; ") + f"; the other {len(most)}: {usual or 'unknown'}" * majority
-            what, fix = f"the NICs of {network} differ in {name}", "make them alike, or leave some out"
+            what, fix = (
+                f"the NICs of {network} differ in {name}",
+                "configure these NICs alike, or leave some out with --nics",
+            )
             yield Finding(f"nic-{name.lower()}", Severity.WARNING, what, evidence, fix)
         if alike:
             yield Finding("nics", Severity.OK, f"the {len(nics)} NICs of {network} have {', '.join(alike)}")
@@ -106,7 +109,9 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
     for fault in verdict.faults:
         what = f"faulty link {_links([fault.link])}"
         fix = (
-            "check its cable and both ports" if fault.symptom == "loss" else "find the traffic that fills it"
+            "check the link's cable and both ports"
+            if fault.symptom == "loss"
+            else "find the traffic that fills the link"
         )
         yield Finding("faulty-link", Severity.REFUSAL, what, fault.evidence, fix)
     yield from _doubts_or_clear(verdict, f"{verdict.subject} is clear")
@@ -114,11 +119,13 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
         yield Finding("pod-network", Severity.OK, verdict.not_probed)
     if verdict.unknown and whole_cluster:
         what = "some links have had too few probes"
-        fix = "check that they are up and in the routes, and that their nodes and NICs take part"
+        fix = "check that these links are up and routed, and that the audit includes their nodes and NICs"
         yield Finding("unknown-links", Severity.WARNING, what, _links(verdict.unknown), fix)
     for network, why in verdict.untraced.items():
         yield Finding(
-            "untraced", Severity.OK, f"no routes in {network}, so only its NICs can be named: {why}"
+            "untraced",
+            Severity.OK,
+            f"no routes in {network} are known, so a fault can be located only at a NIC: {why}",
         )
 
 
@@ -126,7 +133,7 @@ def loaded(verdict: NetworkVerdict) -> Iterator[Finding]:
     """Loss is only a warning here: a healthy link that is full may drop packets too."""
     for fault in verdict.faults:
         what = f"link {_links([fault.link])} loses probes under load"
-        fix = "if it loses none when idle, check its capacity, buffers and flow control"
+        fix = "if the link loses no probes when idle, check its capacity, buffers and flow control"
         yield Finding("loss-under-load", Severity.WARNING, what, fault.evidence, fix)
     yield from _doubts_or_clear(verdict, "no link loses probes under load")
 
@@ -152,7 +159,7 @@ def bandwidth(report: LinkTestReport) -> list[Finding]:
         )
     fix = "leave out NICs with --nics, or allow more time with --within"
     found += [
-        Finding("not-checked", Severity.WARNING, "the test is not complete", note, fix)
+        Finding("not-checked", Severity.WARNING, "the bandwidth test is not complete", note, fix)
         for note in report.notes
     ]
     for network, paths in comparison.paths.items():

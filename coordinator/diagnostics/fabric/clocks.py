@@ -3,6 +3,9 @@
 Half the difference of a pair's two directions is the offset of their clocks, if both directions take equally
 long. Least squares over all pairs makes the offsets around each loop add up to zero, so that a pair whose
 directions differ stands out.
+
+The error shown can't include an asymmetry that all of a node's paths share, which is at most half the round
+trip.
 """
 
 from __future__ import annotations

@@ -1,5 +1,16 @@
 """Finding the fewest links that explain the bad probes, by a likelihood ratio. The same for lost and for
 late.
+
+Each link gets the log-likelihood ratio of "it has its own rate of bad probes" against the usual rate: twice
+that of the flows which avoid the three worst links, and at least 0.001 % lost or 2 % late. The best link is
+named if it scores 20, and 5 more than any other gets from the same flows. Otherwise these links are
+candidates. Then the link's flows are set aside, and the search repeats.
+
+The link with the highest score may be healthy, and only share flows with several faulty ones, as a NIC's does
+with its leaf's links up. So whole sets of links are compared too, at a cost of 3 for each link: the best link
+is left out for as long as that gives a better set, and it is named only if its set is 5 ahead of those
+without it, and more if they differ in many links. Of two sets that carry exactly the same flows, the smaller
+wins.
 """
 
 from __future__ import annotations

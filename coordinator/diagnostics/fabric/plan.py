@@ -2,6 +2,8 @@
 
 All pairs would be too many, and are not needed: a fat tree has as many links in each tier as it has NICs, so
 a few flows from each NIC cross every link, at any size.
+
+Up to 9 NICs probe all others. Beyond that, each NIC probes its 8 neighbours in 4 random rings.
 """
 
 from __future__ import annotations

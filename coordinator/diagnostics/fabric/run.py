@@ -88,7 +88,9 @@ class ProbeRun:
         for nic in (nic for members in networks.values() for nic in members):
             own[nic.node][nic.name] = nic
         self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, nodes)}
-        self.left_out |= dict.fromkeys(set(nodes) - own.keys(), "it has no chosen NIC like another node's")
+        self.left_out |= dict.fromkeys(
+            set(nodes) - own.keys(), "none of its chosen NICs shares a name or subnet with another node's NIC"
+        )
         questions = {
             node: ProbeOpenQuestion(
                 run=self.id, nics={n.name: n.ip for n in nics.values()}, seconds=seconds + _GRACE_SECONDS
@@ -127,7 +129,9 @@ class ProbeRun:
         nics = [nic for node in self._set_up(probes.PROBE_START, starts) for nic in plans[node]]
         odd = [name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1]
         self.notes += [
-            f"the MTUs in {name} differ, and probes take the smaller: see `network audit`" for name in odd
+            f"the MTUs in {name} differ, so each pair of NICs probes with the smaller MTU: "
+            "see `network audit`"
+            for name in odd
         ]
         return f"{len(nics)} NICs probe over {sum(len(nic['flows']) for nic in nics):,} flows"
 
@@ -195,7 +199,10 @@ class ProbeRun:
         for node in [
             node for node, answer in answers.items() if answer["plan"] != plans.most_common(1)[0][0]
         ]:
-            silent[node] = "it probes for an earlier run; run `cw-snapshot network probe --always` again"
+            silent[node] = (
+                "the node still probes with an earlier configuration; "
+                "run `cw-snapshot network probe --always` again"
+            )
             del answers[node]
         return answers
 
@@ -293,7 +300,9 @@ def always_on_verdict(
     if not nodes:
         return None
     with _connected(settings, ALWAYS_ON, nodes) as run:
-        run.left_out = left_out | dict.fromkeys(set(required) - set(nodes), "it was not told to probe")
+        run.left_out = left_out | dict.fromkeys(
+            set(required) - set(nodes), "`network probe --always` did not include this node"
+        )
         return run.verdict(min(seconds, HISTORY_SECONDS), required)
 
 

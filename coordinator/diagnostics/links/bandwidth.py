@@ -56,7 +56,7 @@ finishing after the last.
 
 
 class NoSharedNetworkError(CwError):
-    """No chosen NIC of {nodes} is in a subnet with one of another node.
+    """No chosen NIC of {nodes} shares a subnet with a NIC of another node.
 
     Fix: check --nodes and --nics. `cw-snapshot network audit` also tests across routers.
     """
@@ -194,7 +194,7 @@ def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault
         name = Counter(nic.name for nic in nics).most_common(1)[0][0]
         for node in nodes:
             if 2 * len(present) > len(nodes) and node not in present and (node, name) not in known:
-                why = f"no address of its own in this network, unlike {len(present)} other nodes"
+                why = f"the NIC has no address of its own in this network, unlike {len(present)} other nodes"
                 yield LinkFault("nic", "dead", network, [f"{node}:{name}"], why)
 
 
@@ -288,7 +288,7 @@ def _repeat_bad_paths(
 
 
 def _notes(untested: Sequence[NicUnderTest], found: PathComparison, test: _LinkTest) -> list[str]:
-    why = "it is alone in its subnet, or its address is not unique"
+    why = "the NIC is alone in its subnet, or its address is not unique"
     notes = [f"{nic} ({nic.address}) was not tested: {why}" for nic in untested]
     if once := sum(test.tries[path] == 1 for path in found.bad):
         notes.append(f"there was no time to measure {once} bad paths again")

@@ -1,5 +1,9 @@
 """Explain the slow and dead NIC-to-NIC paths of a link test by the fewest faulty NICs, switches and pairs of
 NICs.
+
+A NIC is named if it has no carrier or address, or if nearly all its paths are bad in one direction. A switch
+side is named if its NICs are fine only among themselves, or if a subnet is dead or slower than another of the
+same nominal speed. Unknown speeds count as the same. Otherwise a pair is named.
 """
 
 from __future__ import annotations
@@ -98,7 +102,7 @@ class PathComparison:
             where = "both ways"
         elif kind == "switch":
             whole = {nic for path in paths for nic in path} == set(nics)
-            where = "between all of them" if whole else "between them and the rest of the network"
+            where = "between all of them" if whole else "between these NICs and the rest of the network"
         else:
             ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
             where = f"{' and '.join(ways)}, on {len(paths)} paths"

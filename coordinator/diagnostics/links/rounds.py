@@ -1,4 +1,8 @@
-"""Plan a link test: which NICs send to each other in which round."""
+"""Plan a link test: which NICs send to each other in which round.
+
+Each subnet has a round-robin tournament, with one round for each direction. The subnets run side by side. A
+round starts when the last has ended. Two thirds of the time are for the first pass, the rest for repeats.
+"""
 
 from __future__ import annotations
 

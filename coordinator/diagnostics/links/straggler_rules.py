@@ -1,5 +1,12 @@
-"""Find the rank, node or link that all others wait for. docs/internals/stragglers.md gives the reasons for
-these rules.
+"""Find the rank, node or link that all others wait for. See docs/internals/stragglers.md.
+
+The marks that all ranks of a communicator have are divided into 20 slices. The ranks are split into late and
+waiting at the widest gap between their sums. The longest slice is left out: it may hold a pause. The gap must
+be 20 % of the time, 10 % in each of 19 slices, and steady. If that fails, the newer half of the time is
+tried.
+
+Ranks that wait in another communicator are cleared: they only pass a delay on. The result is "nobody" only if
+the ranks are equal with the longest slice too: it may hold the only wait of a long step.
 """
 
 from __future__ import annotations
@@ -159,7 +166,9 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
     splits = [split for group in groups if (split := _best_split(group))]
     everyone = {rank for group in groups for rank in group.marks}
     if everyone != {rank for split in splits for rank in split.late + split.waiting}:
-        return unknown(f"too few collectives: it takes {SLICES} of them, over at least {MIN_SECONDS} s")
+        return unknown(
+            f"too few collectives: a result needs {SLICES} collectives, over at least {MIN_SECONDS} s"
+        )
     uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
     return _name_late_ranks(uneven, everyone) if uneven else _clear_all_ranks(splits, everyone)
 
@@ -167,11 +176,15 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
 def _clear_all_ranks(splits: Sequence[_RankSplit], everyone: set[RankId]) -> Straggler:
     """No communicator has late ranks. Say that none is slow only if all were compared, and long enough."""
     if _compared_with(min(everyone), splits) != everyone:
-        return unknown("too few collectives join all ranks; those that could be compared are equal")
+        return unknown(
+            "too few collectives join all ranks; the ranks that could be compared are equally fast"
+        )
     if any(split.with_longest >= _LATE for split in splits):
-        return unknown("there was one long wait: a pause, or too few steps in this time")
+        return unknown(
+            "there was one long wait: the job was paused, or made too few steps in the measured period"
+        )
     most = max(split.share for split in splits)
-    why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
+    why = f"the slowest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
     return Straggler("none", evidence=[why])
 
 
@@ -182,7 +195,7 @@ def _name_late_ranks(uneven: Sequence[_RankSplit], everyone: set[RankId]) -> Str
     late -= {rank for split in uneven for rank in split.waiting}
     nodes = {rank.node for rank in late}
     if not late:
-        return unknown("no rank is steadily the last", *map(str, uneven))
+        return unknown("no rank is steadily the last to reach the collectives", *map(str, uneven))
     if len(nodes) > 1 or (len(late) > 1 and nodes == {rank.node for rank in everyone}):
         return unknown("several ranks are late", *map(str, uneven))
     evidence = [str(split) for split in uneven if late.intersection(split.late)][:_SHOWN]

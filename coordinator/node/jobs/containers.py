@@ -70,9 +70,11 @@ def job_in(container: Container, name: str | None, settings: Settings) -> tuple[
             if view.state is JobState.RUNNING and _holds(container, view.record):
                 job = view.record.id
                 if name not in (None, job):
-                    raise UsageError(what=f"the container holds job {job}; take that by its name")
+                    raise UsageError(what=f"the container holds job {job}; take that job by its name")
                 if store is not records and not records.on_nodes(job):
-                    raise UsageError(what=f"the container is part of job {job}; take that on rank 0's node")
+                    raise UsageError(
+                        what=f"the container is part of job {job}; take that job on rank 0's node"
+                    )
                 return job, 0
     usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
     root = lookup.job_root(container)

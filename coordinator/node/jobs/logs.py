@@ -26,8 +26,8 @@ it.
 class LogGoneError(CwError):
     """The log {path} of job {job} does not exist.
 
-    Fix: it was moved or deleted. While the job runs, /proc/PID/fd/1 of its cw-init is that file; a deleted
-    log begins anew with the job's next line.
+    Fix: the log was moved or deleted. While the job runs, read /proc/PID/fd/1, where PID is the job's
+    cw-init. A deleted log begins anew with the job's next line.
     """
 
     code = "log-gone"

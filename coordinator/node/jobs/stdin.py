@@ -50,7 +50,7 @@ def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
     if position:
         # A loop or a shell reads it, as in `while read name; do ...; done < FILE`: not meant for the job,
         # which could not be restored once that file is changed.
-        return JobInput(lost=f"the rest of {path}, which others read too")
+        return JobInput(lost=f"the rest of {path}, which another process reads too")
     try:
         same = os.path.samestat(path.stat(), facts)
     except OSError:

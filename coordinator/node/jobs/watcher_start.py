@@ -70,7 +70,9 @@ def start_watcher(
         try:
             _spawn(root, first, store, record, settings)
         except (OSError, subprocess.SubprocessError) as error:
-            failed = (not_checked(f"its watcher did not start: {type(error).__name__}"),)
+            failed = (
+                not_checked(f"the process that checks the running job did not start: {type(error).__name__}"),
+            )
             running_findings.write_history(record, CheckHistory(failed, failed))
         finally:
             os.close(root)

@@ -3,6 +3,10 @@
 
 The receiver connects to the sender, proves that it knows the test's random key, and times what arrives by its
 own clock.
+
+Both ends bind to their NIC and address. The receiver gets 16 random bytes, and answers with their HMAC-SHA256
+under the key, which came over the agents' TLS. Then it counts zeros for a quarter of the round, at most 0.5
+s. Listeners close at the test's deadline even if the command dies.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def answer(_node: str, _settings: Settings, question: MachineChecksQuestion) -> 
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
         )
     except subprocess.TimeoutExpired:
-        raise MachineChecksError(why=f"they take longer than {seconds:g} s") from None
+        raise MachineChecksError(why=f"the checks take longer than {seconds:g} s") from None
     if done.returncode:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise MachineChecksError(why=last or f"status {done.returncode}")

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 class NicUnknownError(CwError):
     """This node has no NIC {nic!r}; it has {nics}.
 
-    Fix: name one of these. `cw-snapshot links JOB` shows those that a job uses.
+    Fix: name one of these NICs. `cw-snapshot links JOB` shows the NICs that a job uses.
     """
 
     code = "nic-unknown"

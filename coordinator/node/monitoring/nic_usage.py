@@ -40,7 +40,10 @@ def of_processes(root: int) -> list[dict[str, Any]]:
     for member in tree.find(root).members:
         about: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
         if room < 0 or time.monotonic() > deadline:
-            why = f"Processes from {member.pid} on were not asked: the others took too long or sent too much"
+            why = (
+                f"Processes from {member.pid} on were not asked: "
+                "earlier processes took too long or sent too much"
+            )
             found.append(about | _silent(why))
             break
         if (answer := stats_of(member.pid)) is not None:

@@ -51,7 +51,12 @@ def recover_dead_operations(root: int | None = None) -> None:
             if root in roots:
                 raise
             processes = ", ".join(map(str, roots))
-            _log.warning("warning: of the job below pid %s, %s: %s", processes, folder.name, error)
+            _log.warning(
+                "warning: cleaning up for the job with root pid %s failed in %s: %s",
+                processes,
+                folder.name,
+                error,
+            )
 
 
 def find_leftovers() -> list[Leftover]:
@@ -74,7 +79,11 @@ def find_leftovers() -> list[Leftover]:
         return found
     found += [Leftover("shadow without a keeper", f"pid {pid}", partial(_kill, pid)) for pid in abandoned]
     found += [
-        Leftover("table of a dead criu, which drops packets", f"inet {name}", partial(_delete_table, name))
+        Leftover(
+            "nftables table that a dead criu has left, which drops packets",
+            f"inet {name}",
+            partial(_delete_table, name),
+        )
         for name in tables
     ]
     return found

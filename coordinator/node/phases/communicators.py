@@ -48,12 +48,12 @@ class NoQuiescePointError(CwError):
 
 
 class NcclUnreachableError(CwError):
-    """The ranks don't all reach each other over any NIC on which NCCL could make its communicators anew, so a
-    take or migration would end the job. Nothing was stopped.
+    """No usable NIC connects all ranks, so NCCL could not recreate its communicators. A take or migration
+    would therefore end the job. Nothing was stopped.
 
-    Fix: repair the link, which `cw-snapshot network test` finds. To restore elsewhere instead, use
-    `take --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME
-    names, or else NCCL_SOCKET_IFNAME.
+    Fix: repair the link, which `cw-snapshot network test` finds. To restore elsewhere instead, use `take
+    --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME names,
+    or else NCCL_SOCKET_IFNAME.
     """
 
     code = "nccl-unreachable"
@@ -61,8 +61,8 @@ class NcclUnreachableError(CwError):
 
 
 class NcclRefusedError(CwError):
-    """The job can't be taken even with its NCCL communicators destroyed. They were recreated; the job runs
-    on.
+    """The job can't be taken even with its NCCL communicators destroyed. The communicators were recreated;
+    the job runs on.
 
     Fix: see each finding. `take --force` tries anyway, and may lose the job.
     """
@@ -72,10 +72,10 @@ class NcclRefusedError(CwError):
 
 
 class NcclLostError(CwError):
-    """The job's NCCL communicators could not be recreated, so its ranks here were killed.
+    """The job's NCCL communicators could not be recreated, so its ranks on this node were killed.
 
-    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If they only need longer, raise
-    the setting `nccl_timeout`.
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If the communicators only need
+    more time, raise the setting `nccl_timeout`.
     """
 
     code = "nccl-lost"
@@ -200,7 +200,9 @@ class TreeCommunicators:
                 break
         _expect(statuses, "down")
         if late := set(self._find_ranks().pids) - set(self.ranks.pids):
-            raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
+            raise NcclFailedError(
+                pid=min(late), why="the process made its first communicator during the take"
+            )
         if statuses and verify:
             self._verify_down(force=force)
         self.marks["down"] = time.monotonic()
@@ -285,5 +287,5 @@ def _expect(statuses: list[NcclStatus], state: str) -> None:
         if status["refusals"]:
             raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")
         if status["state"] != state or status["why"]:
-            why = status["why"][:300] or f"it is {status['state'][:20]}, not {state}"
+            why = status["why"][:300] or f"the process's NCCL state is {status['state'][:20]}, not {state}"
             raise NcclFailedError(pid=status["pid"], why=why)

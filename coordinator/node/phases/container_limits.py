@@ -32,7 +32,7 @@ is checked. It is a lower bound, so that no restore is refused that may fit.
 
 
 class ContainerTooSmallError(CwError):
-    """The container is too small for the job: {why}. The job does not run in it; nothing is lost.
+    """The container is too small for the job: {why}. The job does not run in this container; nothing is lost.
 
     Fix: start a container with a higher {limit} limit.
     """
@@ -80,11 +80,14 @@ class ContainerLimits:
         """As :meth:`check`, for a tree of so many bytes and threads."""
         swap = cgroups.swap_left(self._folders)
         if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
-            why = f"it needs at least {-(-needed // _MIB)} MiB of memory besides what the container uses now"
+            why = (
+                f"the job needs at least {-(-needed // _MIB)} MiB of memory besides what the "
+                "container uses now"
+            )
             raise ContainerTooSmallError(why=why, limit="memory", evidence=short)
         tasks = _OUR_TASKS + threads
         if short := [str(group) for group in self._tasks if group.limit - group.tasks < tasks]:
-            why = f"its restore needs at least {tasks} more tasks"
+            why = f"the restore needs at least {tasks} more tasks"
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
 
     def failure_cause(self) -> CwError | None:
@@ -92,11 +95,11 @@ class ContainerLimits:
         restore; otherwise None.
         """
         if killed := list(self._kills()):
-            why = "it ran out of memory during the restore"
+            why = "the container ran out of memory during the restore"
             return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
         for before in self._tasks[:1]:
             if (now := cgroups.pids_group(Path(before.place))) and now.refused > before.refused:
-                why = "it ran out of tasks during the restore"
+                why = "the container ran out of tasks during the restore"
                 return ContainerTooSmallError(why=why, limit="pids", evidence=[str(before)])
         return None
 
@@ -109,4 +112,7 @@ class ContainerLimits:
             if now := cgroups.memory_group(Path(before.place)):
                 yield from killed_since([before], [now])
             elif killed_since([self._machine], [cgroups.machine()]):
-                yield f"{before} before the restore; the container has ended, and the kernel counts a kill"
+                yield (
+                    f"{before} before the restore; the container has ended, "
+                    "and the kernel reports an out-of-memory kill"
+                )

@@ -30,8 +30,8 @@ class MigrationRefusedError(CwError):
 
 
 class ContainerMigrationError(CwError):
-    """Job {job} runs in a container, and migrates live only behind cw-standby and by a command of the agents'
-    release.
+    """Job {job} runs in a container. Such a job migrates live only if cw-standby started it, and if this
+    command has the same release as the agents.
 
     Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes, with cw-standby.
     """

@@ -75,7 +75,7 @@ _MOST_PREFETCHED = 4 << 30
 class RestoredTreeEndedError(CwError):
     """The restored tree ended as soon as it ran.
 
-    Fix: see its log.
+    Fix: see the job's log.
     """
 
     code = "restored-tree-ended"
@@ -380,7 +380,9 @@ class RestoreParticipant(Participant):
             node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
         self.stopped_since = None
         if not (self._record.get("log") or node.uses_log or self._request.into):
-            node.notes.append("the job's output goes where it went before, not to its log")
+            node.notes.append(
+                "the job's output goes to the same place as before the snapshot, not to the job's log"
+            )
         start_watcher(self._store, record, self._settings, gpu="gpu" in self._restoring[1].metadata)
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
@@ -398,7 +400,7 @@ class RestoreParticipant(Participant):
             if any(status["state"] != "gone" for status in left):
                 raise NcclNotRestoredError(evidence=describe_statuses(left))
             self._restoring[0].notes += [
-                f"NCCL was not confirmed: {line}" for line in describe_statuses(left)
+                f"a rank has not confirmed that NCCL works again: {line}" for line in describe_statuses(left)
             ]
 
     def finish(self, *, durable: bool) -> None:

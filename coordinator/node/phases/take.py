@@ -75,7 +75,11 @@ from cw_snapshot.storage.write.writer import TreeWriter
 def _without_group(why: str) -> Finding:
     fix = "let the nodes reach every TCP port of each other's agent address"
     return Finding(
-        "claims-link", Severity.WARNING, "data that other nodes have too is stored again", why, fix
+        "claims-link",
+        Severity.WARNING,
+        "data that this node shares with other nodes is uploaded more than once",
+        why,
+        fix,
     )
 
 
@@ -248,7 +252,9 @@ class TakeParticipant(Participant):
             context.stage("collapse")
             self.report.collapsing = predictor.collapse(node.tree, predicted)
             if collapsed := self.report.collapsing.collapse.collapsed:
-                evidence = [f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were made huge pages before"]
+                evidence = [
+                    f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
+                ]
             node, predicted = self._inspect(predictor)  # that may have taken long
         if not self._request.stop:
             refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])

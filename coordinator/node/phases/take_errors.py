@@ -53,7 +53,7 @@ class CommitTooLargeError(CwError):
 
 
 class NotEndedError(CwError):
-    """The job was not ended, because a restore of its snapshot would be refused; it runs on.
+    """The job was not ended, because a restore of its snapshot would be refused. The job runs on.
 
     Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
     """
@@ -82,8 +82,9 @@ class PauseTooLongError(CwError):
 
 
 class ShadowsDoNotFitError(CwError):
-    """The job's limits leave no room for all of its shadows, and within --max-pause too few pages were stored
-    for the rest to fit. The job runs on; no snapshot was made.
+    """The job's limits leave no room for copy-on-write forks (shadows) of all its processes. So the take had
+    to upload some memory during the pause, and could not finish that within --max-pause. The job runs on; no
+    snapshot was made.
 
     Fix: raise `take --max-pause` (setting `max_pause`), or the limit that `take --plan` names.
     """

@@ -121,8 +121,10 @@ def store_space_findings(settings: Settings, predicted: Prediction) -> list[Find
     if room is None or room >= needed:
         return []
     evidence = f"{room >> 20} MiB free, {'at most' if known is None else 'about'} {needed >> 20} MiB to store"
-    fix = "free space there, or take into another repository"
-    return [Finding("store-room", Severity.WARNING, "the snapshot may not fit into the store", evidence, fix)]
+    fix = "free space in the repository's file system, or take into another repository"
+    return [
+        Finding("store-room", Severity.WARNING, "the snapshot may not fit into the repository", evidence, fix)
+    ]
 
 
 class TreeUpload:

@@ -43,7 +43,7 @@ class _OpenRun:
     closed: threading.Event = field(default_factory=threading.Event)
     deadline: threading.Timer | None = None
     probing: NodeProbeRun | None = None
-    problem: str = "its run has not been started"
+    problem: str = "probing has not been started on this node"
 
     def start(self, plan: ProbeStartQuestion) -> NodeProbeRun:
         self.probing = NodeProbeRun(plan, [self.receivers[nic["name"]] for nic in plan["nics"]])
@@ -146,7 +146,7 @@ def stop_run(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAn
 
 def _find(question: ProbeRunQuestion) -> _OpenRun:
     if question["run"] not in _runs:
-        raise NotProbingError(why="its agent does not know this run")
+        raise NotProbingError(why="the node's agent does not know this probe run")
     return _runs[question["run"]]
 
 

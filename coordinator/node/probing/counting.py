@@ -2,6 +2,9 @@
 
 Nothing here needs the sender's clock to agree with ours. A probe is late if it took much longer than the
 fastest ones from the same NIC within two seconds.
+
+A full socket looks like loss. When a receiver's count of drops rises, it discards that batch and counts no
+gap before each flow's next probe.
 """
 
 from __future__ import annotations

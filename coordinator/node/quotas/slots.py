@@ -23,7 +23,7 @@ class SlotLimit:
     each: int
     total: int | None = None
     """How many connections or calls of this kind all owners together may have at once; None for no limit."""
-    fix: str = "try again when one of them has ended."
+    fix: str = "try again when one of these calls has ended."
 
 
 class SlotCounter:

@@ -45,7 +45,7 @@ def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
         return str(why)[:500]
     failed = view and view.state is JobState.ENDED and (view.exit_code or view.signal)
     return (
-        "the job has failed in the replay"
+        "the job has failed in the replay, while it skipped to the step of the death"
         if failed and any(one["phase"] in _UNDER_WAY for one in lines)
         else ""
     )

@@ -27,9 +27,10 @@ _MOST_PROGRESS_BYTES = 1 << 16
 
 
 class NoRoomForRescueError(CwError):
-    """The state folder can't take {needed_mib} MiB for the rescue: a job may fill {share_mib} MiB there.
+    """The state directory has no room for {needed_mib} MiB of rescued weights and state. A job may use
+    {share_mib} MiB of that directory.
 
-    Fix: give the state folder a disk with twice that much free, or free some of it.
+    Fix: free space on the state directory's disk, or use a larger disk. Twice the needed size must be free.
     """
 
     code = "rescue-room"

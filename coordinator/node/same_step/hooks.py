@@ -1,4 +1,8 @@
-"""Finds the same-step hooks in a tree's processes, and sends requests to them (same_step/control.py)."""
+"""Finds the same-step hooks in a tree's processes, and sends requests to them (same_step/control.py).
+
+`ps` asks each rank for a digest of its fingerprints at one step. Only if a group has all its ranks on one
+node does it fetch the single fingerprints, to find a tensor without a replica.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,8 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
         problems.append("no rank has made an optimizer step in a process group of two or more yet")
     elif not ranks:
         problems.append(
-            "no process has imported torch yet, in a Python of 3.9 or newer that has kept its PYTHONPATH"
+            "no process has imported torch yet, or the job's Python is older than 3.9, "
+            "or the job has replaced its PYTHONPATH"
         )
     return ranks, problems[0][:500] if problems else ""
 
@@ -89,12 +94,16 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
 def before_take(pids: Iterable[int], *, plan_only: bool) -> list[Finding]:
     """Let the hooks trim their journals. Refuse while a replay is not proven: its state may be wrong."""
     ranks, _ = find_ranks(pids, "status" if plan_only else "take")
-    fix = "try again when `cw-snapshot recover` has ended. If none runs, run it"
+    fix = (
+        "try again when `cw-snapshot recover` has ended. If no `recover` is running, "
+        "run `cw-snapshot recover`"
+    )
     return [
         Finding(
             REPLAY_CODE,
             Severity.REFUSAL,
-            "the job's replay is not proven yet",
+            "the job's replay is not proven yet: the steps after a same-step recovery must first "
+            "match the original run",
             f"rank {one.rank} is {one.replay}",
             fix,
         )

@@ -38,9 +38,10 @@ if TYPE_CHECKING:
 
 
 class StopUnrecordedError(CwError):
-    """Job {job} has ended on {nodes}, but the cluster's store has not recorded that.
+    """Job {job} has ended on {nodes}, but the cluster store has not recorded that.
 
-    Fix: when the store is back, repeat `cw-snapshot stop {job}`. Until then a policy may recover the job.
+    Fix: when the cluster store is back, repeat `cw-snapshot stop {job}`. Until then a policy may recover the
+    job.
     """
 
     code = "stop-unrecorded"
@@ -89,7 +90,7 @@ class ClusterJobHandle(JobHandle):
         self._wait_for_slow_nodes()
         for node, _ in jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE):
             self.environment.log(
-                f"{self.id} still ran on {node}, since before it was queued again; it was ended"
+                f"{self.id} still ran on {node} from before the job was requeued; those processes were ended"
             )
 
     def _wait_for_slow_nodes(self) -> None:

@@ -50,7 +50,10 @@ class LocalJobHandle(JobHandle):
             jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
         elif known and not known.stopped:
             nodes = ", ".join(known.nodes)
-            env.log(f"note: {self.id} was a job on {nodes} too; without a cluster file they can't be asked")
+            env.log(
+                f"note: {self.id} was a job on {nodes} too; without a cluster file, "
+                "those nodes can't be asked"
+            )
 
     def clean_up_after_requeue(self) -> None:
         """Do nothing: a local job ends with its allocation."""

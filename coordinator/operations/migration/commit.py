@@ -22,10 +22,11 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class MigrationUnfinishedError(CwError):
-    """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for them.
+    """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for these
+    trees.
 
-    Fix: bring back the agent there, or the network to it. The node then finishes the migration by itself;
-    `cw-snapshot settle {job}` also tells it to.
+    Fix: bring back the agent on {nodes}, or repair the network to that agent. The node then finishes the
+    migration by itself; `cw-snapshot settle {job}` also makes the node finish.
     """
 
     code = "move-unfinished"
@@ -35,8 +36,8 @@ class MigrationUnfinishedError(CwError):
 class MigratedTreeLostError(CwError):
     """Job {job} {state}, but no longer runs on {nodes}.
 
-    Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot. Behind cw-standby, starting all
-    its containers anew restores it.
+    Fix: see `cw-snapshot logs {job}`. Then stop the job, and restore its last snapshot. If the job runs
+    behind cw-standby, restart all its containers to restore it.
     """
 
     code = "moved-tree-lost"
@@ -47,8 +48,8 @@ class MigratedRanksLostError(CwError):
     """Job {job} was migrated, but its NCCL communicators or GPUs did not come back afterwards, so its ranks
     were killed. The steps since its last snapshot are lost.
 
-    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job} --nodes {nodes}`, or on its old
-    nodes. `cw-snapshot logs {job}` has NCCL's reason.
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job} --nodes {nodes}`. You can also name
+    the job's old nodes. `cw-snapshot logs {job}` has NCCL's reason.
     """
 
     code = "moved-nccl-lost"
@@ -167,4 +168,8 @@ def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
         raise MigratedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
     if needed := [node for node in settled.waiting if node in job.nodes]:
         raise MigrationUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
-    return [f"{node} may still hold a paused copy; it removes it once it is back" for node in settled.waiting]
+    return [
+        f"{node} may still hold a paused copy of the job's processes; "
+        "the node removes that copy once it is back"
+        for node in settled.waiting
+    ]

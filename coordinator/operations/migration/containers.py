@@ -51,8 +51,8 @@ _PROBED_PATHS = 3
 class NoStandbyError(CwError):
     """No container waits on {where} for tree {tree} of job {job}. The job keeps running where it is.
 
-    Fix: start one there like the old one: the same image, user, volumes and cw-standby options, with
-    `--nnodes {trees} --node-rank {tree}`. Wait until its log says that it waits.
+    Fix: start a container there with the old container's image, user, volumes and cw-standby options, with
+    `--nnodes {trees} --node-rank {tree}`. Migrate again when the new container's log says that it waits.
     """
 
     code = "no-standby"
@@ -94,7 +94,10 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
         if known is None and found.code not in ("job-not-found", "unknown-topic"):
             raise found
         if known is None and found.code == "unknown-topic":
-            why = f"the agent of {asked.nodes[0]} is too old to say whether it is a container; upgrade it"
+            why = (
+                f"the agent of {asked.nodes[0]} is too old to say whether this name is a container's; "
+                "upgrade that agent"
+            )
             raise JobNotFoundError(job=request.job, evidence=[why])
     return executor.job(request.job), False
 
@@ -108,10 +111,12 @@ def _why_unfit(one: Standby, job: ClusterJob, tree: int, request: MigrationReque
     if not (one.spare or one.tree == tree):
         return f"has --node-rank {one.tree}"
     if one.node in request.sources:
-        return "is on a node that is to be left"
+        return "is on a node that the job is to leave"
     if request.destinations and one.node not in request.destinations:
         return "would fit, but --to does not name its node"
-    return "is needed for another tree" if request.destinations else "is on a drained node, or is taken"
+    return (
+        "is needed for another tree" if request.destinations else "is on a drained node, or is already in use"
+    )
 
 
 class ContainerMoves:

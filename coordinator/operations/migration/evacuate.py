@@ -192,7 +192,7 @@ def _restart(
         except CwError as worse:
             evidence += [f"on its old nodes: {worse.message}", *worse.evidence]
             raise NotRestartedError(job=job.id, snapshot=taken.snapshot, evidence=evidence) from worse
-        cause = "it could not be restored on the spares, and was restored on its old nodes"
+        cause = "the job could not be restored on the spares, and was restored on its old nodes"
         raise MigrationAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
     return MigrationReport(
         job.id,

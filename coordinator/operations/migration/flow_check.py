@@ -25,13 +25,15 @@ from cw_snapshot.snapshot.findings import Finding, refusal
 _PORTS = range(32768, 61000)
 """Linux's ephemeral ports, which a job does not bind by number."""
 _WHAT = (
-    "the network stops TCP flows without a SYN between the job's containers: its connections would be lost"
+    "the network stops TCP flows without a SYN between the job's containers: "
+    "the job's connections would be lost"
 )
 _FIX = (
-    "allow all TCP ports between them, in both directions, and let the network pick up such flows: Calico "
-    "without its eBPF mode, no firewall rule against new connections without a SYN, and "
-    "net.netfilter.nf_conntrack_tcp_loose = 1. Pass --force if the job reconnects, or if the network passes "
-    "its own ports. A restore needs such flows too"
+    "allow all TCP ports between the containers, in both directions. "
+    "Let the network accept flows without a SYN: run Calico "
+    "without its eBPF mode, remove firewall rules against such flows, and set "
+    "net.netfilter.nf_conntrack_tcp_loose = 1. Pass --force if the job reconnects, "
+    "or if the network passes such flows on the job's own ports. A restore needs such flows too"
 )
 
 

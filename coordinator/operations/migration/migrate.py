@@ -66,7 +66,7 @@ class MigrationUnrecordedError(CwError):
     """The outcome of the migration of job {job} could not be recorded: {why}. The job may be on its
     new nodes.
 
-    Fix: repair that, then run `cw-snapshot settle {job}`.
+    Fix: repair that cause, then run `cw-snapshot settle {job}`.
     """
 
     code = "move-unrecorded"
@@ -273,7 +273,9 @@ class _Migration:
             self._update_report()
         job = self._conclude_record(settled)
         if unrecorded := self._commit.unrecorded:
-            fix = f"`cw-snapshot settle {job.id}`, or any other command about the job, will do it"
+            fix = (
+                f"`cw-snapshot settle {job.id}`, or any other command about the job, will record the outcome"
+            )
             self._report.notes.append(f"the outcome is not recorded yet; {fix}. {unrecorded.message}")
         if settled is not None:
             self._report.notes += refuse_if_waiting(job, settled)

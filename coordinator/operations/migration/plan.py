@@ -34,7 +34,9 @@ _PARTS = {
     "link": "the link",
 }
 """The parts of a predicted pause, with their names for the user."""
-_UNCHECKED = "files that the job writes, which are compared in the pause, and those that it opens later"
+_UNCHECKED = (
+    "files that the job writes (the migration compares them in the pause), and files that the job opens later"
+)
 _UNCHECKED_WITH_GPUS = (
     "whether the destination's driver accepts the GPU state; if not, the job goes on where it was",
     "whether NCCL connects from the new nodes; if not, the job is lost, so keep a recent snapshot",

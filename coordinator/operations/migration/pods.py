@@ -49,8 +49,8 @@ from cw_snapshot.snapshot.findings import refusal
 class NoNewPodError(CwError):
     """No new pod of job {job} was ready for its ranks within {seconds:g} s. The job runs on where it was.
 
-    Fix: free a node, or keep one warm (deploy/kubernetes/examples/spare.yaml). If pods start slowly, raise
-    the setting spare_timeout.
+    Fix: free a node, or keep a spare node ready (deploy/kubernetes/examples/spare.yaml). If pods start
+    slowly, raise the setting spare_timeout.
     """
 
     code = "no-new-pod"
@@ -74,10 +74,13 @@ def migrate_pods(
     if request.destinations:
         raise UsageError(what=f"job {job.id} runs in pods, and Kubernetes places the new ones; omit --to")
     if (api := kubernetes_api(site.settings)) is None:
-        what, fix = "pods migrate only with the cluster's store in Kubernetes", "apply the current manifests"
+        what, fix = "pods migrate only with the cluster store in Kubernetes", "apply the current manifests"
         raise MigrationRefusedError([refusal("pod-store", what, "", fix)])
     if len(job.nodes) == 1:  # no record would tell a runner where its tree is
-        what, fix = "only a job of several pods can migrate", "delete its pod: the next one continues"
+        what, fix = (
+            "only a job of several pods can migrate",
+            "delete the job's pod: the replacement pod continues the job",
+        )
         raise MigrationRefusedError([refusal("pod-alone", what, "", fix)])
     migration = _PodMigration(api, request, job, site)
     if plan_only:
@@ -166,7 +169,9 @@ class _PodMigration:
                 pods[tree], self.old_pods[tree] = pod, name
                 found += pod_refusals(self._api, pod)
             else:
-                found.append(refusal("pod-deleted", "the pod was deleted", name, "wait for the next one"))
+                found.append(
+                    refusal("pod-deleted", "the pod was deleted", name, "wait for the replacement pod")
+                )
         if found:
             raise MigrationRefusedError(found)
         return pods
@@ -203,7 +208,10 @@ class _PodMigration:
         """
         now = self._api.get(pod_path(old.namespace, old.name), dict, cached=False)
         if now is None or has_ended(now):
-            fix = "none; if its standby has --on-signal TERM, it saves the job for the next pods."
+            fix = (
+                "none is needed. If the pod's cw-standby has --on-signal TERM, "
+                "cw-standby saves the job for the next pods."
+            )
             raise MigrationAbortedError(cause=f"pod {old.name} was deleted or has ended", fix=fix)
         alive = [
             pod for pod in old.successors() if not has_ended(pod) and pod["metadata"]["name"] != old.name
@@ -229,7 +237,7 @@ class _PodMigration:
                 pod_release.cordon(self._api, node, str(drain))
             settle_pods(self._api, self._jobs, self._job.id, self._site.cluster)
         except CwError as error:
-            fix = "the policy runner, or the job's next migration, will see to it"
+            fix = "the policy runner, or the job's next migration, will repair that"
             return [f"a pod may still be outside its Job, or a node tainted; {fix}. {error.message}"]
         return []
 
@@ -288,9 +296,15 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
                 marked.add(found.job)
             else:
                 found.put_back()
-                log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} named no job there; removed")
+                log(
+                    f"pod {found.namespace}/{found.name}: {MIGRATING} was removed from the pod, "
+                    "because it named no job in this namespace"
+                )
         except CwError as error:
-            log(f"pod {found.namespace}/{found.name}: its mark {MIGRATING} is not settled: {error.message}")
+            log(
+                f"pod {found.namespace}/{found.name}: the interrupted migration that set {MIGRATING} "
+                f"can't be cleaned up yet: {error.message}"
+            )
     for job_id in sorted(marked):
         try:
             if jobs.is_changing(job_id):
@@ -301,10 +315,14 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
         except BusyError:
             continue
         except CwError as error:
-            log(f"{job_id}: an interrupted migration of its pods is not settled: {error.message}")
+            log(f"{job_id}: an interrupted migration of its pods can't be cleaned up yet: {error.message}")
             continue
         for pod, left in outcomes.items():
-            what = "its ranks have moved, and it was deleted" if left else "it keeps its ranks, in its Job"
+            what = (
+                "the pod's ranks have moved, and the pod was deleted"
+                if left
+                else "the pod keeps its ranks, and stays in its Job"
+            )
             text = f"the command that migrated pod {pod} has died; {what}"
             log(f"{job_id}: {text}")
             reason = EventReason.MIGRATED if left else EventReason.MIGRATION_FAILED

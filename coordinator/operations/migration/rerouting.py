@@ -158,7 +158,7 @@ class Rerouting:
                     + (f", except those to TCP port {ports}" if ports else ""),
                     ", ".join(f"{a} leads to {self._job.former_addresses[a]}" for a in lost),
                     "if the job dials other ports of that address, for example of MASTER_ADDR, choose "
-                    "another node, or first migrate those ranks back to this one",
+                    "another node, or first migrate those ranks back to the destination",
                 )
             )
         return list(dict.fromkeys(found))
@@ -385,7 +385,7 @@ def _idle(sockets: Sockets) -> set[Flow]:
 
 def _outside(kind: str, evidence: str, *, may_reset: bool) -> Finding:
     if kind == "udp":
-        what = "a UDP socket is connected to a process outside the job, which will see another sender"
+        what = "a UDP socket is connected to a process outside the job, which will see a new source address"
         return Finding("udp-outside", Severity.WARNING, what, evidence)
     if may_reset:
         what = "an idle connection to a process outside the job is reset, as a restart would reset it"
@@ -395,5 +395,6 @@ def _outside(kind: str, evidence: str, *, may_reset: bool) -> Finding:
         Severity.REFUSAL,
         "a connection to a process outside the job can't be migrated: it would be reset",
         evidence,
-        "close it first. If the program reconnects, --or-restart accepts an idle connection, and --force any",
+        "close the connection first. If the program reconnects, "
+        "--or-restart accepts an idle connection, and --force accepts any connection",
     )

@@ -1,4 +1,7 @@
 // What the two ends of a connection write to each other. docs/internals/rdma.md explains it.
+//
+// A group, or a message of 64 MiB or more, is a plain write for each buffer, then a write with immediate of their
+// sizes. With adaptive routing, the immediate follows on its own.
 #pragma once
 
 #include "../abi.h"

@@ -1,4 +1,7 @@
 // A rail: one RDMA port of this host, while connections use it.
+//
+// If the NIC itself dies, the loop's thread destroys what is on the NIC, and tries to open it anew, at most every 500
+// ms. Then the thread registers the memory again, a dmabuf by our own copy of its descriptor.
 #pragma once
 
 #include <future>

@@ -1,5 +1,14 @@
 // The sender's slow path: when to leave a path, and the switch to another. The first connection, failover and failback
 // are the same operation.
+//
+// A connection leaves a disabled rail once a trial elsewhere has succeeded. Without a working path it tries disabled
+// rails too, after each other pair has failed three times.
+//
+// While away from home, the sender keeps a trial there, and returns when that has been good for 0.5 s. If home fails
+// within 5 s of a return, that time doubles, up to 32 s.
+//
+// The alarm for silence also waits for the time that the largest message takes at 1 Gbit/s. After three silent paths
+// in a row, the wait doubles with each, up to 64 times as long, so that a slow link still gets its message through.
 #include <algorithm>
 #include <utility>
 

@@ -1,4 +1,18 @@
 // A sender's search for a path: which pairs of rails it tries, and which one wins.
+//
+// Rails may not be connected, so both ends move to the same rail. Where rails are routed, moving one end comes first,
+// except after silence. Home is among the trials: if a spine's link is dead, new queue pairs may get another route.
+//
+// A lossy rail may pass its trial, and then stall. So a rail's first trial after a failure must pass four rounds of
+// probes, or as many as begin within 15 ms. Pairs of rails that have failed in the last minute come last. Silence
+// counts against all pairs that share a NIC with the silent pair, and for a second in all connections of the process.
+//
+// When hundreds of connections fail at once, one connection tries all rails. The others try one rail at a time, in
+// the order of what the process has just seen.
+//
+// A gap much longer than `CWSNAP_NET_SUSPECT_MS` has one of four causes: no rail works; the only one that works is
+// slow; no TCP lane works, and redialling takes up to 0.9 s; or the new path falls silent too, which costs another
+// alarm. A trial does not find a rail that loses few packets, or only the grants.
 #pragma once
 
 #include "path.h"

@@ -1,4 +1,8 @@
-"""The checksums of what a rank keeps after a step, by which a drill compares a replay with a first run."""
+"""The checksums of what a rank keeps after a step, by which a drill compares a replay with a first run.
+
+A drill lets all ranks report the checksums of their state and kept tensors after one step, and stand still.
+The drill then kills a tree, and the replay must report the same after that step.
+"""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ class RankControl:
         from .replay import RankReplay
 
         if self.hook is None or self.hook.replay:
-            raise ValueError("it has a plan already")
+            raise ValueError("the rank already has a plan for its replay")
         journal, progress, *tensors = files
         start, target = steps
         self.hook.replay = RankReplay(

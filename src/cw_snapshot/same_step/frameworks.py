@@ -1,4 +1,9 @@
-"""What the hook knows of particular libraries. It imports none of them."""
+"""What the hook knows of particular libraries. It imports none of them.
+
+`fully_shard` over all ranks and `ZeroRedundancyOptimizer` are banned in the first step, since their state has
+no replica. So are `FullyShardedDataParallel`, DeepSpeed, and a DDP communication hook with its own state,
+since the hook can't rescue that state.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,10 @@ def why_unsupported(state: TrainingState) -> str:
     for optimizer in state.optimizers:
         for key in optimizer.state:
             if not isinstance(key, torch.Tensor):
-                return f"{type(optimizer).__name__}.state[{key!r}] belongs to no parameter, so is not rescued"
+                return (
+                    f"{type(optimizer).__name__}.state[{key!r}] belongs to no parameter, "
+                    "so the hook can't rescue it"
+                )
     for module in state.modules:
         if name := next(
             (n for n in ("FullyShardedDataParallel", "DeepSpeedEngine") if n in _classes(module)), ""

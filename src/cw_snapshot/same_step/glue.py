@@ -1,4 +1,9 @@
-"""The operators that a script runs between regions. A replay runs them too, unless they read tainted data."""
+"""The operators that a script runs between regions. A replay runs them too, unless they read tainted data.
+
+A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
+average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
+hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +128,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def note_read(self, level: int, reader: str) -> None:
         """Note that values of this level go where a replay can't follow them."""
         if level == marks.HOLLOW:
-            self._log.refuse(f"{reader} reads a tensor that was not computed")
+            self._log.refuse(f"{reader} reads a tensor that was not computed, because its step was skipped")
         if level == marks.TAINTED:
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
@@ -148,10 +153,10 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         log = self._log
         # One call for all averages: the small ones are not rescued, so it must still write those.
         if "_foreach_" not in name or len(call.args[0]) != len(written):
-            log.refuse(f"{name} writes tensors that were rescued, and others")
+            log.refuse(f"{name} writes both rescued tensors and other tensors in one call")
         args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
         if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
-            log.refuse(f"{name} reads a tensor that was not computed")
+            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         call.operator(*args, **call.keywords)
 
     def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
@@ -160,7 +165,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         log.expect(name, name)
         keys = {id(marks.storage_of(one)): one for one in written if marks.role_of(one) == "state"}
         if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
-            log.refuse(f"{name} writes tensors that were rescued at different points")
+            log.refuse(f"{name} writes tensors that were rescued at different points of the step")
         if others := [at for at, one in enumerate(written) if marks.role_of(one) != "state"]:
             self._write_only(others, name, call, written)
         result = written[0] if returns else None
@@ -182,7 +187,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         hollow = not clears and marks.HOLLOW in map(marks.level_of, inputs)
         if note is not None and (log.skipping or hollow):
             if not log.skipping and "state" in map(marks.role_of, written):
-                log.refuse(f"{name} reads a tensor that was not computed")
+                log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
             log.notes.append((name, note))
             with log.guard:
                 result = _rebuild(note, written, log.step, len(log.notes) - 1)
@@ -206,9 +211,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         """Run an operator on the way to a write that will be left out. Its results are hollow."""
         log = self._log
         if not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
-            log.refuse(f"{name} reads a tensor that was not computed")
+            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         if not (made := marks.tensors_in([result := call(), written])):
-            log.refuse(f"{name} reads a tensor that was not computed")
+            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         for tensor in made:
             marks.mark(tensor, marks.TAINTED)
         log.notes.append((name, self._describe(result, written)))

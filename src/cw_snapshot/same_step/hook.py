@@ -89,7 +89,7 @@ class RankHook:
     def doubt(self) -> str:
         """Why some deaths would be rollbacks although steps can be skipped, or ""."""
         if len(set(self._last_optimizers.copy())) > 1:
-            return "several optimizers step in turn, and a death between their steps is a rollback"
+            return "several optimizers step in turn, so a death between their steps is a rollback"
         return self.late.doubt
 
     def meet(self, model: Any) -> None:
@@ -192,10 +192,10 @@ class RankHook:
         stops = [(log.step, log.stop)] if log.stop else []
         steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
         if kept := max((step for step in steps if step < log.step - 1), default=0):
-            stops.append((kept, "the script keeps a large result of it"))
+            stops.append((kept, "the script keeps a large result of that step"))
         # A stop, so that a replay computes this step and makes the same choice.
         if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
-            stops.insert(0, (log.step, "results are journaled whole from here on"))
+            stops.insert(0, (log.step, "the hook starts to record large results in full at this step"))
         return stops
 
     def _record(self, optimizer: Any) -> StepRecord:

@@ -1,4 +1,13 @@
-"""A rank's records of its steps."""
+"""A rank's records of its steps.
+
+A rank keeps the newest 256 MiB of its own records, and as much of those that it mirrors. Only the newest
+three keep the buffers, and the large results of a script that reads them after the step, since only a plan's
+target needs them.
+
+A region's note has its plain inputs and the checksums of its clean tensors, its results, the scalars and
+small tensors that it assigned to modules, and the generators that it advanced: the global ones of torch,
+CUDA, Python and NumPy.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +71,6 @@ class StepJournal:
 
     def summary(self) -> JournalSummary:
         records = sorted(self.records.copy().items())
-        stops = [*self.stops, *((step - 1, "the journal begins after it") for step, _ in records[:1])]
+        stops = [*self.stops, *((step - 1, "the journal begins after that step") for step, _ in records[:1])]
         prints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
         return {"rank": self.rank, "stops": stops, "fingerprints": prints}

@@ -68,9 +68,11 @@ def make_plan(reports: Sequence[RescueReport]) -> ReplayPlan:
     journals.update((rank, report["own"]) for rank, report in survivors.items())
     world, target = reports[0]["world"], max(report["step"] for report in reports)
     if (missing := next((rank for rank in range(world) if rank not in journals), None)) is not None:
-        raise RollbackNeededError(f"the journal of rank {missing} has died with its copy")
+        raise RollbackNeededError(
+            f"the journal of rank {missing} was lost, and so was its copy on another node"
+        )
     stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
-    start, why = max([(UNWATCHED_STEPS, "it is one of the job's first steps"), *stops])
+    start, why = max([(UNWATCHED_STEPS, "the job's first steps are always computed again"), *stops])
     if start >= target:
         raise RollbackNeededError(f"step {target} can't be skipped: {why}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.

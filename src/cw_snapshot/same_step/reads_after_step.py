@@ -2,6 +2,9 @@
 
 That read belongs to the next step, whose notes die with the rank. So a replay must have the values of its
 last skipped step's results. For the steps before, the journal has what the script made of them.
+
+After the first such read, each record has up to 8 MiB of the step's large results, so reading the logits for
+an accuracy makes no more stops.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class RegionRunner:
 
     def require_computed(self, kind: str, tensors: list[Any]) -> None:
         if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
-            self._log.refuse(f"{kind} gets a tensor that was not computed")
+            self._log.refuse(f"{kind} gets a tensor that was not computed, because its step was skipped")
 
     def _check_weights(self, kind: str, before: Any) -> None:
         """Make this step a stop if a region has touched more than the parameters' gradients."""
@@ -122,7 +122,7 @@ class RegionRunner:
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
         if kind == "backward" and self._state.has_other_gradients():
-            log.cannot_skip("backward computes the gradient of a tensor that is no parameter")
+            log.cannot_skip("backward computes the gradient of a tensor that is not a parameter")
 
     def run(self, kind: str, call: Callable[[], Any], arguments: Any) -> Any:
         log, state = self._log, self._state
@@ -200,7 +200,7 @@ class RegionRunner:
         try:
             pickler.dump(outcome)
         except Exception as error:  # a class's own `__reduce__` may raise anything
-            log.cannot_skip(f"the result of {kind} can't be journaled: {error}")
+            log.cannot_skip(f"the result of {kind} can't be recorded in the journal: {error}")
         if kind in ("backward", COMPILED):
             for at, parameter in enumerate(self._state.parameters):
                 if (gradient := parameter.grad) is not None:

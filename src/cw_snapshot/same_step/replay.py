@@ -61,7 +61,9 @@ class RankReplay:
             if log.step >= self._target + _PROOF_STEPS:
                 gc.collect()
                 if any(one.cw_level == marks.HOLLOW for one in marks.hollow_storages):
-                    log.refuse("the script keeps a tensor that was not computed")
+                    log.refuse(
+                        "the script keeps a tensor that was not computed, because its step was skipped"
+                    )
                 self._end(hook, "proven")
         elif log.step >= self._target:
             self._end(hook, "computed")

@@ -36,10 +36,10 @@ class RankRescue:
         hook, log, gate = self._hook, self._hook.log, self._hook.gate
         assert gate is not None
         if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
-            unusable = "its last replay is not proven"
+            unusable = "the rank's last replay is not proven yet"
         else:
             self.stopped = self.stopped or hook.update.acquire(timeout=_UPDATE_SECONDS)
-            unusable = hook.ban or log.unusable if self.stopped else "it hangs in the optimizer's step"
+            unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
         if not unusable and hook.state.replaced():
             unusable = "the script has replaced the `.data` of a parameter"
         if not unusable and not self._unexplained:
@@ -73,12 +73,14 @@ class RankRescue:
             update()
             self._finished = 1
         if not self.stopped or hook.log.step - 1 + self._finished != step or hook.log.unusable:
-            raise ValueError(hook.log.unusable or f"it does not have the state after step {step}")
+            raise ValueError(hook.log.unusable or f"the rank does not have the state after step {step}")
         size = hook.state.tensor_bytes()
         try:
             os.posix_fallocate(file.fileno(), 0, max(size, 1))  # fail now, not after minutes of writing
         except OSError as error:
-            raise ValueError(f"the state folder can't take {size >> 20} MiB: {error.strerror}") from None
+            raise ValueError(
+                f"the state directory has no room for {size >> 20} MiB: {error.strerror}"
+            ) from None
         offsets = json.dumps(hook.state.save(file)).encode()
         file.write(offsets + len(offsets).to_bytes(8, "little"))
 

@@ -1,4 +1,31 @@
-"""The notes of the step under way, and their comparison with the first run's in a replay."""
+"""The notes of the step under way, and their comparison with the first run's in a replay.
+
+A step is a stop if:
+
+- a region changes a kept tensor, or a container or random generator that the models or the globals of the
+  user's modules lead to;
+- a region changes its input or the weights, raises an exception, or returns something that can't be pickled;
+- a backward pass computes the gradient of a tensor that is no parameter;
+- the glue hands tainted tensors to NumPy, a file, a collective or a random operator, or makes a sparse or
+  quantized tensor of them;
+- the glue writes gradients, activations or noise into the weights or a large running value, or replaces a
+  parameter's `.data`;
+- the script keeps a large result of the step beyond the next one;
+- a model is called for the first time, or an optimizer has new state;
+- the script reads a large result or a gradient after the optimizer's step, for the first time or in two steps
+  in a row.
+
+A job is banned if it uses a framework that `frameworks.py` lists, or if:
+
+- the optimizer's step draws random numbers, changes buffers or other watched state than its own, raises an
+  exception, is compiled or called inside a region, or does not call its closure exactly once (LBFGS);
+- an optimizer's `state` has an entry that belongs to no parameter;
+- a gradient is sparse, or a model has a tensor whose values are not plain bytes;
+- more than 200,000 journaled calls lie between two steps of an optimizer, or the script keeps more than
+  100,000 tensors;
+- the gate is off;
+- more than 8 models, or 8 optimizers, are first called after the fourth step.
+"""
 
 from __future__ import annotations
 
@@ -94,5 +121,8 @@ class StepLog:
             return None
         old_key, result = self._expected[len(self.notes)]
         if old_key != key:
-            self.refuse(f"{name} has other inputs than in the first run, or another call came here")
+            self.refuse(
+                f"{name} has other inputs than in the first run, "
+                "or the first run made another call at this point"
+            )
         return result

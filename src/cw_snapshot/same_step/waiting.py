@@ -1,4 +1,9 @@
-"""Keeps a rank alive until `recover` has rescued and ended it. Its exit would end the whole job."""
+"""Keeps a rank alive until `recover` has rescued and ended it. Its exit would end the whole job.
+
+A rank that gets gloo's or NCCL's error for a lost peer waits `CWSNAP_SAME_STEP_WAIT_S` seconds, once, and
+then raises the error. Without that variable the rank does not wait. A rank that finds a mismatch in a replay
+prints the reason with the script's file and line, waits in the same way, and exits with status 86.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.migration.paused_tree import PausedProcess
 class StandbyGoneError(CwError):
     """The container that was to receive job {job} no longer waits for it, or belongs to another owner.
 
-    Fix: see its log, and start another.
+    Fix: see that container's log, and start another container.
     """
 
     code = "standby-gone"

@@ -114,7 +114,9 @@ class PreparedState:
         """
         self.check_intact()
         if self._decisions.write(self.record.operation, MigrationOutcome.WENT) is not MigrationOutcome.WENT:
-            raise MigrationCancelledError(why="a node stopped waiting before the commit, which aborted it")
+            raise MigrationCancelledError(
+                why="a node stopped waiting before the commit, which aborted the migration"
+            )
 
     def learn_outcome(self) -> MigrationOutcome | None:
         """Try once to learn whether the migration is committed or aborted; None if there is no answer. Asking

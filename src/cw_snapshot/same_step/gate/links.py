@@ -2,6 +2,14 @@
 
 Invariant: no call here waits for ever, and none fails but with `GateOffError`. To tell a dead rank from one
 that will never come to the gate, each rank sends a sign of life whenever it has sent nothing for a second.
+
+A rank has at most 2 * log2(ranks) + 2 connections, and the barrier takes log2(ranks) rounds of one message
+each.
+
+If the awaited rank is at the gate itself, or awaits a recovery, this rank waits on. If the awaited rank is
+alive and busy with something else, this rank turns the gate off when its patience ends. If the awaited rank
+steps another optimizer, or has turned its gate off, this rank turns the gate off at once. If the awaited rank
+is silent, or its connection has ended, this rank waits for a recovery, and then turns the gate off.
 """
 
 from __future__ import annotations

@@ -81,7 +81,10 @@ class StepGate:
             raise
         except BaseException as error:
             # After an interrupted exchange the ranks would take each other's messages for later ones.
-            self.turn_off(f"{type(error).__name__} was raised at the gate of rank {self.own.rank}")
+            self.turn_off(
+                f"{type(error).__name__} was raised on rank {self.own.rank}, "
+                "in the ranks' exchange before the optimizer's step"
+            )
             raise
         return 0
 

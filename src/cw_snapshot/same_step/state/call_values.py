@@ -77,7 +77,7 @@ class ResultPickler(pickle.Pickler):
         if not torch.is_tensor(value) or _is_dtensor(value):
             return None
         if type(value) is not torch.Tensor or not marks.is_plain(value):
-            raise TypeError(f"it has a {type(value).__name__} with layout {value.layout}")
+            raise TypeError(f"the value contains a {type(value).__name__} with layout {value.layout}")
         if all(one is not value for one in self.made):
             self.made.append(value)
         return ("tensor", next(at for at, one in enumerate(self.made) if one is value))
@@ -90,7 +90,9 @@ class ResultPickler(pickle.Pickler):
         mesh = value.device_mesh
         like = next((p for p in self._state.parameters if _is_dtensor(p) and p.device_mesh == mesh), None)
         if like is None or value.requires_grad:
-            raise TypeError("it has a DTensor with a graph, or on a mesh without parameters")
+            raise TypeError(
+                "the value contains a DTensor that requires a gradient, or whose mesh has no parameters"
+            )
         return _from_local, (marks.local(value), like, value.placements, value.shape, value.stride())
 
 

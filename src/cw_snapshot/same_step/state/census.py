@@ -1,4 +1,10 @@
-"""A digest of a survivor's plain Python state, which must come about again at the same point of a replay."""
+"""A digest of a survivor's plain Python state, which must come about again at the same point of a replay.
+
+A survivor that is rescued inside a region adds a census to its journal: the lengths of the lists, sets and
+deques that its models and the user's globals lead to, and the flags, integers and strings in its models. The
+replay takes the same census when it enters that region, and is refused if an entry that both have differs.
+This finds state that skipped regions have changed unnoticed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds the line of the user's code that changes an object, by tracing one call."""
+"""Finds the line of the user's code that changes an object, by tracing one call.
+
+When a region changes Python state, the hook traces the next region of that kind to find the line. It names
+the line of the region's call instead if that region does not repeat the change, after eight traces, under a
+debugger or `torch.compile`, and in a GPU's backward pass.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,13 @@ search of Python's heap finds the others. No tensor is kept alive.
     written by native code     a sample of it differs at a later gate; then it is compared around each region
     replaced                   it is freed in a region, or it has fewer holders afterwards
     made in a region           the search finds a tensor that nothing has reported, and it lasts
+
+The search of Python's heap runs every 256 steps and after each new kind of call. Running regions under a
+dispatch mode would see more, but changes which kernels torch chooses.
+
+The 16th step that replaces a kept tensor is a ban, and so is any change of a kept tensor in the optimizer's
+step. Native writes are found by samples of 1,024 elements: 16 tensors at each gate, and all in a rescue.
+Beyond 1,000 kept tensors, those that were never written are only sampled.
 """
 
 from __future__ import annotations
@@ -191,7 +198,10 @@ class KeptTensors:
         tensors = [kept.tensor() for kept in compared]
         nbytes = sum(tensor.nbytes for tensor in tensors if _is_comparable(tensor))
         if len(compared) > _MOST_COMPARED or nbytes > _MOST_COMPARED_BYTES:
-            self._change = Change("runs beside more tensors without a version than the hook can compare")
+            self._change = Change(
+                "runs while the script keeps more tensors without a version counter than the hook "
+                "can check for changes"
+            )
             compared = []
         self._reading = KeptReading(
             versioned, _versions(versioned), compared, _checksums(compared), counted, holders
@@ -303,7 +313,7 @@ class KeptTensors:
         if self.too_many or len(self._known) > MOST_TENSORS:
             return f"the script keeps more than {MOST_TENSORS} tensors"
         return (
-            "regions replace kept tensors again and again"
+            "calls of the model replace tensors that the script keeps, again and again"
             if len(self._replaced_in) >= _MOST_REPLACEMENTS
             else ""
         )
@@ -323,7 +333,7 @@ class KeptTensors:
         for key in due:
             self._found_late.pop(key, None)
         for tensor in filter(_is_comparable, made):
-            return f"a region or a thread has made a kept tensor of shape {list(tensor.shape)}"
+            return f"a call of the model, or a thread, has made a kept tensor of shape {list(tensor.shape)}"
         return ""
 
     def renew_samples(self) -> None:

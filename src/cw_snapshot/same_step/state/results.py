@@ -1,4 +1,8 @@
-"""What a call has produced, as the journal keeps it: tensors and the states of random generators."""
+"""What a call has produced, as the journal keeps it: tensors and the states of random generators.
+
+To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
+these objects. That depends on how CPython and NumPy lay them out.
+"""
 
 from __future__ import annotations
 

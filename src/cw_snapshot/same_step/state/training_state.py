@@ -236,7 +236,10 @@ class TrainingState:
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
                 marks.overwrite(tensor, data)
                 if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:
-                    raise ValueError(f"the donors of parameter {position} were at different points")
+                    raise ValueError(
+                        f"the surviving ranks that supplied parameter {position} were at different "
+                        "points of the step"
+                    )
         for buffer, data in zip(self.buffers(), buffers):
             marks.overwrite(buffer, data)
         self.taint()

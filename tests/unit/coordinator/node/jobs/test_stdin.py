@@ -22,7 +22,9 @@ def test_a_file_from_its_beginning(file: Path) -> None:
     with file.open("rb", buffering=0) as opened:
         assert input_of(opened.fileno()) == JobInput(file=file)
         opened.read(4)
-        assert input_of(opened.fileno()) == JobInput(lost=f"the rest of {file}, which others read too")
+        assert input_of(opened.fileno()) == JobInput(
+            lost=f"the rest of {file}, which another process reads too"
+        )
         opened.read()
         assert input_of(opened.fileno()) == NO_INPUT
 
