@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -32,6 +33,8 @@ PATIENCE = timedelta(minutes=3)
 """For the next step of a training: how long a whole one needs depends on who else uses the machine."""
 Losses = dict[tuple[int, int], str]
 """Loss of a rank at a step, as a hexadecimal float."""
+SHARED_MEMORY_NOTE = re.compile(r"note: \w+: (created|rewrote) /dev/shm/\S+")
+"""A restore names each file that it puts back. The demo counts these files instead."""
 
 
 class DemoError(Exception):
@@ -49,25 +52,40 @@ class Demo:
             **os.environ,
             "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
             "CW_SNAPSHOT_REPOSITORY": str(folder / "repository"),
+            "CW_SNAPSHOT_KEY_FILE": str(folder / "repository.key"),
             "CW_SNAPSHOT_CLUSTER": str(labs.FOLDER / self.lab / "cluster.json"),
             "OMP_NUM_THREADS": "1",
         }
 
     def command(self, *words: str, show: bool = True) -> Any:
-        """Run a command of cw-snapshot, shown without `--json` and folders; returns what it printed."""
+        """Run a command of cw-snapshot, shown without `--json` and folders; returns its output.
+
+        :param show: whether to print the command, and its notes and warnings.
+        """
         if show:
             shown = [Path(word).name if word.startswith("/") else word for word in words if word != "--json"]
             print("$ cw-snapshot", *shown, flush=True)
         done = subprocess.run(
             [BIN / "cw-snapshot", *words],
             env=self.environment,
-            stdout=subprocess.PIPE,
+            capture_output=True,
             text=True,
             check=False,
         )
         if done.returncode:
-            raise DemoError(f"cw-snapshot {words[0]}: exit status {done.returncode}\n{done.stdout}")
+            raise DemoError(
+                f"cw-snapshot {words[0]}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
+            )
+        if show:
+            print_remarks(done.stderr)
         return json.loads(done.stdout) if "--json" in words else done.stdout
+
+    def create_repository(self) -> None:
+        """Create an encrypted repository, and a random key for it."""
+        key = Path(self.environment["CW_SNAPSHOT_KEY_FILE"])
+        key.touch(0o600)
+        key.write_bytes(os.urandom(32))
+        self.command("repo", "init", "--encrypt", show=False)
 
     def train(self, job: str, out: Path, *options: str) -> None:
         script = [str(TRAIN), "--out", str(out), "--board", "--steps", str(self.steps)]
@@ -126,6 +144,18 @@ class Demo:
         gone = [lab.node(name).namespace for name in names]
         namespaces.kill_processes(gone, timedelta(seconds=20))
         namespaces.delete(gone)
+
+
+def print_remarks(stderr: str) -> None:
+    """Print the notes and warnings of a command that has ended, without its lines of progress."""
+    files = 0
+    for line in stderr.splitlines():
+        if SHARED_MEMORY_NOTE.fullmatch(line):
+            files += 1
+        elif not line.endswith(" ..."):
+            print(line, file=sys.stderr)
+    if files:
+        print(f"restored {files} files of shared memory")
 
 
 def shared_memory_files(pids: list[int]) -> set[Path]:
@@ -200,23 +230,25 @@ def compare(reference: Losses, before: Losses, after: Losses) -> int:
     """Print the losses side by side; returns how many differ."""
     both = sorted(before.keys() & after.keys())
     shown = [*both[:2], *both[len(both) // 2 : len(both) // 2 + 2], *sorted(after)[-1:]]
-    print(f"\n{'rank':>4} {'step':>5}  {'undisturbed':22} {'taken, killed':22} {'restored':22}")
+    print(f"\n{'rank':>4} {'step':>5}  {'undisturbed':22} {'before the kill':22} after the restore")
     for key in shown:
         # repr() has the fewest digits that tell two floats apart, so equal texts still mean equal bits.
         row = [
             repr(float.fromhex(losses[key])) if key in losses else "" for losses in (reference, before, after)
         ]
-        print(f"{key[0]:>4} {key[1]:>5}  {row[0]:22} {row[1]:22} {row[2]:22}")
+        print(f"{key[0]:>4} {key[1]:>5}  {row[0]:22} {row[1]:22} {row[2]}")
     return sum(reference.get(k) != v for losses in (before, after) for k, v in losses.items())
 
 
 def lose_a_node(demo: Demo, out: Path, step: int) -> None:
     demo.wait(f"step {step}", out, lambda: demo.step(out) >= step)
-    print("\n-- one node dies: the other has the newest weights, so the job skips to the step of the death")
+    print("\n-- n4 dies; n3 has the newest weights, so the job loses no step")
     demo.destroy("n4")
-    print(said := demo.command("recover", JOB, "--spares", "n2", "--assume-dead", "n4"), end="")
-    if "  0 steps lost" not in said:
-        raise DemoError("the recovery has lost steps")
+    replay = demo.command("recover", JOB, "--spares", "n2", "--assume-dead", "n4", "--json")["same_step"]
+    if replay["steps_lost"] != 0:
+        raise DemoError(f"the recovery has lost steps: {replay['reason']}")
+    print(f"0 steps lost: the job goes on after step {replay['step']}, where n4 died")
+    print(f"{replay['skipped_steps']} steps since the snapshot did not have to be computed again")
 
 
 def show(demo: Demo, stack: ExitStack) -> None:
@@ -227,7 +259,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
     print("\n-- five nodes, each with two NICs and an agent")
     stack.callback(clean_up, demo)
     demo.command("lab", "up", "--node-count", "5", "--nic-count", "2", "--lab", demo.lab)
-    demo.command("repo", "init", show=False)
+    demo.create_repository()
 
     print("\n-- the training, undisturbed: 2 nodes, 2 ranks, 4 loader workers, dropout, shared memory")
     demo.train("undisturbed", reference_out)
@@ -251,23 +283,25 @@ def show(demo: Demo, stack: ExitStack) -> None:
     later = demo.step(out) + 20
     demo.wait(f"step {later}", out, lambda: demo.step(out) >= later)
 
-    print("\n-- kill every process, destroy both nodes, take PIDs and shared memory away; restore on others")
+    print(
+        "\n-- destroy both nodes with their processes and shared memory; restore the job on two other nodes"
+    )
     pids = demo.processes()
     files = shared_memory_files(pids)
     demo.destroy("n1", "n5")
     moved = stack.enter_context(moved_aside(files))
     strangers = stack.enter_context(occupied(pids))
     print(
-        f"killed {len(pids)} processes; {strangers} of their PIDs are others' now; "
-        f"moved {moved} files out of /dev/shm"
+        f"killed {len(pids)} processes; gave {strangers} of their PIDs to other processes; "
+        f"removed {moved} files of shared memory"
     )
     dead = ["--assume-dead", "n1", "--assume-dead", "n5"]
     restoring = time.monotonic()
     restored = demo.command("restore", f"latest:{JOB}", "--nodes", "n3,n4", *dead, "--json")
     for tree in restored["trees"]:
-        moves = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items())
+        moves = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items() if ":" not in old)
         print(f"{tree['from']} -> {tree['to']}: {moves}")
-    print(f"runs again after {time.monotonic() - restoring:.1f} s")
+    print(f"the job runs again after {time.monotonic() - restoring:.1f} s")
     lose_a_node(demo, out, later + 10)
     demo.unfinished.unlink()
     demo.wait("its end", out, lambda: demo.ended(out))
@@ -282,10 +316,10 @@ def show(demo: Demo, stack: ExitStack) -> None:
     again = len(before.keys() & after.keys())
     print(
         f"\n{len(after)} losses after the restore, steps {steps[0]} to {steps[-1]}; "
-        f"{again} of them computed twice, before both nodes were destroyed and after"
+        f"{again} of these losses were also computed before the kill"
     )
-    print(f"parameters at the end: {final[0][:16]} and {reference_final[0][:16]}")
-    print(f"paused {taken['pause_seconds'] * 1e3:.0f} ms; the demo took {time.monotonic() - begin:.0f} s")
+    print(f"the demo took {time.monotonic() - begin:.0f} s")
+    print("every loss and the final weights, compared bit by bit with the undisturbed run:")
     print("identical")
 
 
@@ -298,9 +332,7 @@ def main() -> int:
         args.keep.mkdir(parents=True)
     folder = args.keep.absolute() if args.keep else Path(tempfile.mkdtemp(prefix="cw-demo."))
     demo = Demo(folder, args.steps)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as `nohup` has it
-            signal.signal(number, interrupted)
+    end_on_signals()
     with ExitStack() as stack:
         if args.keep is None:
             stack.callback(shutil.rmtree, folder)
@@ -310,6 +342,13 @@ def main() -> int:
             print(f"\ndemo failed: {error}", file=sys.stderr)
             return 1
     return 0
+
+
+def end_on_signals() -> None:
+    """Turn the signals that end a program into an exit that cleans up."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as `nohup` has it
+            signal.signal(number, interrupted)
 
 
 def interrupted(number: int, _: object) -> None:
@@ -329,8 +368,8 @@ def clean_up(demo: Demo) -> None:
             os.kill(pid, signal.SIGSTOP)  # else it could make another file before its end
     files = shared_memory_files(training)
     for lab in [demo.lab, *(lab.name for lab in labs.list_labs())]:
-        kind, _, pid = lab.partition("-")
-        if kind == "demo" and (lab == demo.lab or not Path(f"/proc/{pid}").exists()):
+        kind, _, owner = lab.partition("-")
+        if kind == "demo" and (lab == demo.lab or not Path(f"/proc/{owner}").exists()):
             with suppress(labs.LabNotFoundError):
                 labs.down(lab)
     for file in files:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -30,10 +31,12 @@ def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     assert demo.returncode == 0, printed
     assert lines[-1] == "identical"
     assert warnings_in(printed) == []
-    assert printed.count("--encrypt") == 1
+    assert not re.search(r"0x[0-9a-f.]+p|/\w+/\w+/|--encrypt", printed), (
+        "no hexadecimal float, path or advice"
+    )
     assert any(line.startswith("  tree 1: n2 -> n5") for line in lines), "moved alive"
     assert any(line.startswith("n1 -> n3: 10.") for line in lines), "restored on others"
-    assert any(line.startswith("  0 steps lost") for line in lines)
+    assert any(line.startswith("0 steps lost") for line in lines)
     assert f"demo-{demo.pid}" not in [lab.name for lab in labs.list_labs()]
 
 
@@ -79,6 +82,14 @@ def test_a_slow_training_is_awaited_and_one_that_hangs_is_not(
     demo.wait("its end", tmp_path, hour_is_over)
     with pytest.raises(demo_module.DemoError, match="no step for 180 s"):
         demo.wait("its end", tmp_path, lambda: False)
+
+
+def test_warnings_are_shown_and_progress_is_not(
+    demo_module: ModuleType, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = "note: n3: created /dev/shm/a\nnote: n4: rewrote /dev/shm/b\n"
+    demo_module.print_remarks(f"pausing the job ...\n{files}warning: a disk is full\n")
+    assert capsys.readouterr() == ("restored 2 files of shared memory\n", "warning: a disk is full\n")
 
 
 def test_an_interrupted_demo_leaves_nothing(demo_module: ModuleType, tmp_path: Path) -> None:
