@@ -45,7 +45,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} can't use the cluster's store; jobs run on, but are not healed"
+          summary: "{{ $labels.instance }} can't use the cluster store; jobs run on, but are not healed"
           description: "`cw-snapshot doctor` says why."
       - alert: PolicyFilesDiffer
         expr: cw_snapshot_runner_policy_differs > 0

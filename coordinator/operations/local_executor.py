@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 
 
 class ClusterSnapshotError(CwError):
-    """Snapshot {snapshot} is of a job on nodes of a cluster: {nodes}.
+    """Snapshot {snapshot} is of a job on nodes of a cluster, and a restore does not choose nodes by itself.
 
-    Fix: name the nodes to restore it on with --nodes.
+    Fix: name them with --nodes. If the job's former nodes are still yours to use, give `--nodes {nodes}`.
     """
 
     code = "cluster-snapshot"
@@ -263,7 +263,7 @@ class LocalExecutor(Executor):
     def check_restore(self, commit: Commit) -> None:
         if is_of_cluster(commit):
             raise ClusterSnapshotError(
-                snapshot=commit.snapshot, nodes=", ".join(n.node for n in commit.nodes)
+                snapshot=commit.snapshot, nodes=",".join(dict.fromkeys(n.node for n in commit.nodes))
             )
 
     @contextmanager

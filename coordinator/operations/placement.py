@@ -130,7 +130,7 @@ def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
     :raises PlacementError: there are more nodes than trees.
     """
     if not 1 <= len(nodes) <= trees or len(set(nodes)) != len(nodes):
-        why = f"{len(nodes)} nodes are named, the job has {trees} trees, each of which goes to one node"
+        why = f"{len(nodes)} nodes are named, but the job has {trees} trees, and each tree goes to one node"
         raise PlacementError(nodes=", ".join(nodes), evidence=[why])
     few, more = divmod(trees, len(nodes))
     return [node for at, node in enumerate(nodes) for _ in range(few + (at < more))]
@@ -237,7 +237,10 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
     for number, tree in enumerate(old):
         lost = (_all(tree.interfaces) | _all(tree.management)) - set(placement.trees[number].own)
         used, new = tree.hosts("local"), placement.trees[number].node
-        found += [f"tree {number}: it uses {a} of {tree.node}; {new} has none for it" for a in lost & used]
+        found += [
+            f"tree {number} uses the address {a} of {tree.node}, and {new} has no address to replace it"
+            for a in lost & used
+        ]
     return found
 
 

@@ -36,7 +36,8 @@ from cw_snapshot.storage.write.broker import LocalBroker
 
 
 class OriginalRunsError(CwError):
-    """The tree from which {snapshot} was taken still runs, as pid {pid}; both would write to the same files.
+    """The tree from which {snapshot} was taken still runs, as pid {pid}. A restored copy would write to
+    the same files.
 
     Fix: end it first (`kill {pid}`), or take with --stop the next time.
     """

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cw_snapshot._text import first_lines
+
+_MOST_CAUSES = 5
 _ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 """Slack reads `<!channel>` as a mention, and a message may quote what a user has typed."""
 
@@ -17,6 +20,8 @@ def event_text(event: Mapping[str, Any]) -> str:
 
 def _what(event: Mapping[str, Any]) -> str:
     kind = event["event"]
+    if kind == "lost":
+        return f"down: {'; '.join(first_lines(event['evidence'], _MOST_CAUSES))}"
     if kind == "healed" and (recovery := event.get("recover")):
         return f"recovered from the loss of {', '.join(recovery.get('lost_nodes') or ['a node'])}"
     if kind == "healed":

@@ -28,7 +28,7 @@ sets that label itself.
 
 _GAUGES = {
     "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
-    "recoverable_timestamp_seconds": "The same if only one node is lost: cached snapshots count too.",
+    "recoverable_timestamp_seconds": "Work is safe up to this time if one node is lost: caches count too.",
     "pause_seconds": "How long the last take stopped the job.",
     "durable_seconds": "How long the last take needed until its snapshot was durable.",
     "seen_bytes": "Memory that the last take read.",
@@ -41,14 +41,14 @@ _GAUGES = {
 _HEALING_HELP = {
     "recoveries_total": "Tries to recover from a node loss.",
     "lost_nodes": "Nodes that the job has lost and not yet replaced.",
-    "recovery_tries_left": "Tries before the runner gives up.",
-    "recovery_outage_seconds": "From the death to the first step, in the last recovery.",
+    "recovery_tries_left": "Tries to recover the job that remain before the runner gives up.",
+    "recovery_outage_seconds": "The time from a node's death to the job's first step, in the last recovery.",
     "recovery_redone_seconds": "Work that the last recovery rolled back.",
     "witness_margin": "How many more witnesses may die before the job's lease ends it.",
-    "moves_total": "Attempts to leave sick nodes.",
+    "moves_total": "Attempts to migrate the job off sick nodes.",
     "moves_left": "Migration attempts that remain in this hour.",
-    "sick_node": "1 for each sign that a node of the job shows.",
-    "straggler": "1, with the rank, node or link that all others wait for; or kind none or unknown.",
+    "sick_node": "1 for each sign of sickness that a node of the job shows.",
+    "straggler": "Always 1. The labels name the rank, node or link that slows the job, if any.",
     "rail_connections": "The job's connections that use this RDMA port now.",
     "rail_connections_away": "Connections that belong on this RDMA port, and do not use it now.",
     "rail_disabled": "1 if an operator has taken this RDMA port out of use.",
@@ -183,7 +183,9 @@ def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
 
     if (verdict := reading.verdict) is None and not reading.problem:
         return
-    states = gauge("verdict", "1 for what the fabric probes say, and 0 for the others.", "verdict")
+    states = gauge(
+        "verdict", "1 for the fabric probes' current verdict, and 0 for the other verdicts.", "verdict"
+    )
     for state in ("clear", "unsure", "faulty", "unread"):
         states.add_metric([state], state == (verdict.state if verdict else "unread"))
     yield states
@@ -229,7 +231,7 @@ def _election_families(election: Election) -> Iterator[Metric]:
         status.differs,
     )
     yield GaugeMetricFamily(
-        "cw_snapshot_cluster_store_up", "1 if this runner can use the cluster's store.", not status.away
+        "cw_snapshot_cluster_store_up", "1 if this runner can use the cluster store.", not status.away
     )
 
 

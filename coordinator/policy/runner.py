@@ -69,8 +69,8 @@ _CHECK_CONCURRENCY = 1
 class PolicyRunsError(CwError):
     """A policy runner is already using the state directory {state_dir}.
 
-    Fix: one is enough for all policies; stop the other one, or run `systemctl reload cw-snapshot-policy` to
-    make it read its file again.
+    Fix: one runner is enough for all policies; stop the other one, or make it read its file again with
+    `systemctl reload cw-snapshot-policy`.
     """
 
     code = "policy-runs"
@@ -248,7 +248,7 @@ class PolicyRunner:
             return
         noticed = self._tables[PolicyTask.TAKE].notice(self.deps.now())
         follows = self.deps.election and not self.deps.election.leads
-        why = "none of this machine's own has" if follows else "no policy has"
+        why = "no policy of this machine's own jobs has" if follows else "no policy has"
         self.deps.log(f"notice: taking {', '.join(noticed) or f'no job; {why} the trigger on_signal'}")
         self._woken.set()
 
@@ -301,7 +301,7 @@ class PolicyRunner:
                 await asyncio.to_thread(save_selectors, documents, self._document)
                 self._selectors_saved = documents, self._document
         except (CwError, OSError) as error:
-            problems.append(f"it can't be saved which jobs start with --same-step: {error}")
+            problems.append(f"the list of jobs that start with --same-step can't be saved: {error}")
         try:
             jobs = await asyncio.to_thread(self.deps.find_jobs, self.deps.now(), problems.append)
             self._update_timetables(jobs, self.deps.now(), problems.append)
@@ -350,7 +350,7 @@ class PolicyRunner:
             self._plan_prune(plan, shared or own, now, for_all_runners=bool(shared))
         self._apply_plan(plan, before, now, log)
         for name in sorted(before - set(self._tables[PolicyTask.TAKE].jobs) - handed_over):
-            self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")
+            self.deps.log(f"{name}: no longer protected; the job is down, or no policy selects it")
         self._forget_unused_jobs()
 
     def _plan_job(

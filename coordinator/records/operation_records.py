@@ -315,11 +315,20 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> d
     if kind == "migrate":
         found["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
     if result.get("recovered"):
-        outage = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
-        if waited and result.get("death_timed_by") != "lease":  # survivors may have logged all the while
-            phases = result["phase_seconds"]
-            outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
+        outage = outage_seconds(result, waited)
         copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
         skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
         found["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied}
     return found
+
+
+def outage_seconds(result: Mapping[str, Any], waited: float | None) -> float | None:
+    """Return for how long a job was down, from the result of its recovery.
+
+    :param waited: for how many seconds a policy had seen the job down when the recovery began.
+    """
+    outage: float | None = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
+    if waited and result.get("death_timed_by") != "lease":  # survivors may have logged all the while
+        phases = result["phase_seconds"]
+        outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
+    return outage

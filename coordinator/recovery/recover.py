@@ -46,6 +46,7 @@ from cw_snapshot.coordinator.records.operations.abort import (
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
+from cw_snapshot.coordinator.recovery.accounting import record_recovery
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
@@ -123,6 +124,10 @@ class Recovery:
         """
         self._recording = ExitStack()
         self._op: Operation | None = None
+        self._waited: float | None = None
+        """For how many seconds a policy had seen the job down when this recovery began."""
+        self._lost_job: ClusterJob | None = None
+        self._newest_durable: Commit | None = None
         self._check_holds: Callable[[], None] = lambda: None
 
     def run(self) -> RecoverReport:
@@ -158,6 +163,10 @@ class Recovery:
             if restored:
                 self._phase("first-step")
                 self._timer.await_first_step(restored)
+            if self._report.recovered and self._lost_job:
+                record_recovery(
+                    self._settings, self._lost_job, self._report, self._newest_durable, self._waited
+                )
         return self._report
 
     def _begin_operation(self, job: ClusterJob, commit: Commit) -> None:
@@ -170,7 +179,9 @@ class Recovery:
         details: dict[str, object] = {"owner": owner_of(job), "snapshot": commit.snapshot}
         details["lost_nodes"] = self._report.lost_nodes
         if (outage := self._request.outage) and outage[0] == job.started:
-            details["waited_seconds"] = round(max(0.0, time.time() - outage[1]), 1)
+            self._waited = round(max(0.0, time.time() - outage[1]), 1)
+            details["waited_seconds"] = self._waited
+        self._lost_job = job
         self._recording.enter_context(interruptible())
         self._op = op = self._recording.enter_context(
             operation(self._settings, "recover", job.id, details, nodes=job.nodes)
@@ -241,6 +252,7 @@ class Recovery:
             levels = {candidate.commit.snapshot: candidate.level for candidate in offered.snapshots}
             commits = choose_snapshots(job, offered, self._settings, report)
             commit = commits[0]
+            self._newest_durable = next((c for c in commits if levels[c.snapshot] == "durable"), None)
             self._timer.time_death(found)
             self._timer.lap("choice")
             if summary_of(commit).get("containers"):

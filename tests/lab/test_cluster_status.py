@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+from pathlib import Path
+
 import pytest
 
 import cw_snapshot as cw
@@ -43,11 +47,59 @@ def test_a_node_dies_and_the_last_spare_is_used(engine, make_lab):
     assert lines(engine.ok("ps"))[1].startswith("train running")
     page = engine.ok("status-page", "--output", "-").out
     assert "2 of 3 answer" in page and "none free" in page
+    assert "Failures survived" in page
+    saved = engine.ok("cluster", "savings", "--restart-time", "1h", "--json").json
+    ((job, nodes, lost),) = [(one["job"], one["nodes"], one["lost_seconds"]) for one in saved["recoveries"]]
+    assert (job, nodes, lost > 0) == ("train", 2, True)
+    assert saved["node_hours_saved"] == pytest.approx(2, abs=0.1)
+    assert engine.ok("cluster", "savings").out.startswith("1 failure survived since")
     settings = Settings(engine.state, cluster=lab.cluster_file)
     metrics = NodeMetrics(lambda: read_nodes(settings), lambda: True, print)
     metrics.renew()
     zeros = [(s.name, s.labels) for family in metrics.families() for s in family.samples if not s.value]
     assert zeros == [("cw_snapshot_node_up", {"node": "n2"}), ("cw_snapshot_free_spares", {})]
+
+
+@pytest.fixture
+def promtool(tmp_path):
+    """Debian's promtool, unpacked: installing its package would start Prometheus."""
+    download = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download"]
+    for package in ("promtool", "prometheus"):  # Debian 12 has only the second
+        if subprocess.run([*download, package], cwd=tmp_path, check=False).returncode == 0:
+            break
+    subprocess.run(["dpkg-deb", "-x", *tmp_path.glob("*.deb"), tmp_path / "debian"], check=True)
+    return tmp_path / "debian/usr/bin/promtool"
+
+
+def assert_alerts(promtool, metrics, expected):
+    """Let Prometheus evaluate the shipped rules on ten minutes of these metrics."""
+    metrics.renew()
+    series = []
+    for sample in (sample for family in metrics.families() for sample in family.samples):
+        labels = ",".join(f'{name}="{value}"' for name, value in sample.labels.items())
+        series.append({"series": f"{sample.name}{{{labels}}}", "values": f"{sample.value:d}+0x10"})
+    firing = 'count by (alertname, node) (ALERTS{alertstate="firing", alertname=~"Node.*|NoFreeSpare"})'
+    samples = [{"labels": labels, "value": 1} for labels in expected]
+    checks = [{"expr": firing, "eval_time": "10m", "exp_samples": samples}]
+    rules = Path(__file__).parents[2] / "deploy/prometheus-alerts.yaml"
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    file = promtool.with_name("alerts.json")
+    file.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
+    subprocess.run([promtool, "test", "rules", file], check=True)
+
+
+@pytest.mark.slow
+def test_both_alerts_fire_once_a_node_is_dead_and_the_last_spare_is_used(engine, make_lab, promtool):
+    lab = make_lab(nodes=3, nics=1)
+    engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
+    settings = Settings(engine.state, cluster=lab.cluster_file)
+    metrics = NodeMetrics(lambda: read_nodes(settings), lambda: True, print)
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+    engine.ok("take", "train")
+    assert_alerts(promtool, metrics, [])
+    engine.ok("lab", "kill", "--lab", lab.plan.name, "n2")
+    engine.ok("recover", "train")
+    assert_alerts(promtool, metrics, ['{alertname="NodeDown", node="n2"}', '{alertname="NoFreeSpare"}'])
 
 
 @pytest.mark.slow

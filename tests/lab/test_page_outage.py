@@ -60,5 +60,5 @@ def test_another_machine_shows_an_outage_and_its_end(machines):
 
         a.lab.etcd.kill()
         assert not look()
-        assert browser.each("h1") == ["The cluster's store is away"]
+        assert browser.each("h1") == ["The cluster store is unreachable"]
         assert browser.each("#job-train .name small")[0].startswith("running")

@@ -344,7 +344,7 @@ def test_a_leased_job_outlasts_an_outage(machines, terms, monkeypatch):
         agents.start_missing(a.lab.plan, a.lab.folder)
 
         shown = b.engine.ok("ps")
-        assert "running" in shown.out and "as this machine has last read them" in shown.err
+        assert "running" in shown.out and "this machine's last copy" in shown.err
         assert b.engine.ok("logs", "train").out.count("started") == 2
         if terms < 5:
             b.take(*PATIENT)

@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON, ALWAYS_O
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.storage.shared import REBUILT_MARKS
+from cw_snapshot.coordinator.records.recovery_history import add_recoveries, read_recoveries
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -65,7 +66,7 @@ class TransferResult:
     """What was done, or would be done, about one job, policy state or node."""
 
     kind: str
-    """`job`, `schedule`, `healing`, `drain` or `probes`."""
+    """`job`, `schedule`, `healing`, `drain`, `probes` or `recoveries`."""
     name: str
     action: str
     """`copied`, `rebuilt` from the nodes and snapshots, `kept` as the target has it, or `failed`."""
@@ -129,6 +130,7 @@ class _Transfer:
             if state.draining:
                 yield from _isolated("drain", node, partial(self._drain, membership, node, state.reason))
         yield from _isolated("probes", ALWAYS_ON, self._probes)
+        yield from _isolated("recoveries", "history", self._recoveries)
 
     @cached_property
     def _running(self) -> dict[str, set[str]]:
@@ -266,6 +268,15 @@ class _Transfer:
         if self._importing and not self._plan_only:
             _set_aside(self._directory.path(ALWAYS_ON_KEY))
         yield TransferResult("probes", ALWAYS_ON, KEPT if kept else COPIED)
+
+    def _recoveries(self) -> Iterator[TransferResult]:
+        """Add the past recoveries that the other side lacks."""
+        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
+        source, target = stores if self._importing else stores[::-1]
+        if new := set(read_recoveries(source)) - set(read_recoveries(target)):
+            if not self._plan_only:
+                add_recoveries(target, new)
+            yield TransferResult("recoveries", "history", COPIED)
 
     def _policy_state(self, job: str) -> Iterator[TransferResult]:
         for kind, folder in (("schedule", SCHEDULES), ("healing", HEALING)):

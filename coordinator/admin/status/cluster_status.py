@@ -5,7 +5,7 @@ and the metrics. They all ask through this module, so that they agree. Changes n
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
 
@@ -22,16 +22,20 @@ from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import readiness
-from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently, findings_of
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.membership import Membership, NodeListing
 from cw_snapshot.errors import CwError
+
+TreeAnswers = Mapping[int, wire.JobFacts | CwError]
+"""By the number of a job's tree, what its node has said of it, or why the node has not answered."""
 
 _CONDITIONS: dict[object, NodeCondition] = {
     ProbeResult.LISTENS: NodeCondition.BAD_AGENT,
@@ -65,39 +69,68 @@ def survey(
 
 
 def find_outages(
-    jobs: Sequence[ClusterJob], listing: NodeListing, cluster: Cluster
+    jobs: Sequence[tuple[ClusterJob, TreeAnswers]],
+    listing: NodeListing,
+    cluster: Cluster,
+    *,
+    store_usable: bool,
 ) -> dict[str, OutageReport]:
     """Return the outage of each of these active jobs that is down. No policy's state is read, so a report
     says why the job is down, and not what a policy does about that.
+
+    :param jobs: each with what its nodes have just answered. A dead node is not asked a second time.
     """
-    nodes = ask_nodes(listing, cluster)
-    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
-        all_answers = list(pool.map(partial(_job_or_error, cluster=cluster, nodes=nodes), jobs))
+    if store_usable:
+        failed = {job.nodes[tree] for job, answers in jobs for tree in answers.keys() - _answered(answers)}
+        nodes = _overviews(listing, cluster, {}, _probe_all(failed & cluster.nodes.keys(), cluster))
+    else:  # a job may have moved since this machine has last read its record
+        nodes = ask_nodes(listing, cluster)
     found = {}
-    for record, answers in zip(jobs, all_answers, strict=True):
+    for record, answers in jobs:
         job = JobOverview(record.id, nodes=list(dict.fromkeys(record.nodes)), should_run=should_run(record))
-        answers.apply_to(job)
-        if outage := assess_outage(job, nodes, runner=False, store_usable=True):
+        _job_answers(record, answers).apply_to(job)
+        if outage := assess_outage(job, nodes, runner=False, store_usable=store_usable):
             found[job.id] = outage
     return found
 
 
 def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
     """Ask every agent at once, and return each node's condition and jobs by its name."""
-    answers, _ = describe_nodes_patiently("", cluster)
-    failed = [name for name, answer in answers.items() if isinstance(answer, CwError)]
-    probed = ask_all({name: partial(probe, cluster.address(name)) for name in failed})
+    answers = describe_nodes("", cluster, ())
+    probed = _probe_all([name for name, answer in answers.items() if isinstance(answer, CwError)], cluster)
+    # These agents may only be slow, so they get the full time.
+    if listening := [name for name, result in probed.items() if result is ProbeResult.LISTENS]:
+        answers |= describe_nodes("", cluster.only(listening), listening)
+    jobs = {name: answer.running_jobs for name, answer in answers.items() if not isinstance(answer, CwError)}
+    return _overviews(listing, cluster, jobs, {name: probed[name] for name in answers.keys() - jobs.keys()})
+
+
+def _probe_all(names: Iterable[str], cluster: Cluster) -> dict[str, ProbeResult | CwError]:
+    return ask_all({name: partial(probe, cluster.address(name)) for name in names})
+
+
+def _overviews(
+    listing: NodeListing,
+    cluster: Cluster,
+    jobs: Mapping[str, Sequence[str]],
+    failed: Mapping[str, ProbeResult | CwError],
+) -> dict[str, NodeOverview]:
+    """Return each listed node by its name.
+
+    :param jobs: the jobs that run on each node.
+    :param failed: for each node whose agent has not answered, the result of probing its port.
+    """
     nodes = {}
     for listed in listing.nodes:
         node = nodes[listed.node] = NodeOverview(listed.node, witness=listed.node in cluster.witnesses)
         node.spare = listed.spare and not (listed.off or listed.held_by)
         node.drained = listed.reason if listed.drained else ""
-        if not isinstance(answer := answers[node.name], CwError):
-            node.jobs = list(answer.running_jobs)
+        if node.name not in failed:
+            node.jobs = list(jobs.get(node.name, ()))
         elif listed.off:
             node.condition = NodeCondition.OFF
         else:
-            node.condition = _CONDITIONS.get(probed[node.name], NodeCondition.SILENT)
+            node.condition = _CONDITIONS.get(failed[node.name], NodeCondition.SILENT)
     return nodes
 
 
@@ -112,7 +145,19 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
     with cluster.connect(list(asked.values())) as clients:
         answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
-    trees = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+    found = _job_answers(job, answers)
+    if found.state == "running" and wants_same_step(job.labels):
+        found.same_step = readiness(job, cluster).verdict
+    found.last_renewal = _last_renewal(job, cluster, assess(survey_of_answers(job, _answered(answers))).lost)
+    return found
+
+
+def _answered(answers: TreeAnswers) -> dict[int, wire.JobFacts]:
+    return {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+
+
+def _job_answers(job: ClusterJob, answers: TreeAnswers) -> JobAnswers:
+    trees = _answered(answers)
     job_survey = survey_of_answers(job, trees)
     loss = assess(job_survey)
     found = JobAnswers(job.id, listed_state(job_survey))
@@ -122,9 +167,6 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     found.running_findings = findings_of(job, trees)
     found.lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
     found.finished = bool(trees) and len(loss.ended) == len(trees) and not loss.exit_codes
-    if found.state == "running" and wants_same_step(job.labels):
-        found.same_step = readiness(job, cluster).verdict
-    found.last_renewal = _last_renewal(job, cluster, loss.lost)
     return found
 
 

@@ -21,6 +21,8 @@ from cw_snapshot.coordinator.schedulers.membership import Membership
 
 INTERVAL = timedelta(seconds=30)
 """The time between two rounds of questions to all nodes."""
+_OLDEST = 4 * INTERVAL
+"""Older answers are not exported. A round that hangs must not keep a dead node's metric at 1."""
 
 
 def read_nodes(settings: Settings) -> list[NodeOverview]:
@@ -48,10 +50,14 @@ class NodeMetrics:
         self._log = log
         self._problem = ""
         self._families: list[Metric] = []
+        self._renewed_at = 0.0
 
     def families(self) -> list[Metric]:
         """Return the newest metrics. Never waits for a node."""
-        return self._families if self._wanted() else []
+        if not (self._wanted() and self._families):
+            return []
+        is_old = time.monotonic() - self._renewed_at > _OLDEST.total_seconds()
+        return [_checked(False)] if is_old else self._families
 
     def start(self) -> None:
         """From now on, renew the metrics in a thread."""
@@ -70,6 +76,7 @@ class NodeMetrics:
         """Ask the nodes. If that fails, the metrics say so, and tell nothing of nodes or spares."""
         try:
             nodes = self._read()
+            self._renewed_at = time.monotonic()
         except Exception as error:  # the next round may work
             problem = f"the nodes can't be asked for their metrics: {describe_error(error)}"
             if problem != self._problem:

@@ -24,7 +24,7 @@ class NodeCondition(Enum):
     OFF = "is off"
     SILENT = "does not answer"
     NO_AGENT = "is up, but its agent does not run"
-    BAD_AGENT = "is up, but its agent hangs or rejects us"
+    BAD_AGENT = "is up, but its agent hangs or rejects this machine"
     UP = "is up"
 
     @property
@@ -169,8 +169,8 @@ def _without_store(
 ) -> OutageReport | None:
     if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
         return None  # our copy of its record is from before a recovery or migration
-    why = "Nothing is recovered while the store is away."
-    return replace(found, waits_for="the cluster's store", why=why, command="cw-snapshot doctor")
+    why = "No job can be recovered while the cluster store is unreachable."
+    return replace(found, waits_for="the cluster store", why=why, command="cw-snapshot doctor")
 
 
 def _blocked_policy(found: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
@@ -178,7 +178,7 @@ def _blocked_policy(found: OutageReport, outage: Outage, unproven: Sequence[str]
     if outage.code in NO_PROOF:
         condition = _if_off(unproven or found.nodes)
     elif outage.code in NO_SPARE:
-        condition = "Free a spare, and the policy goes on. Or put an idle node for NODE"
+        condition = "The policy goes on when a spare is free. Or type this, with an idle node's name for NODE"
     found = replace(found, waits_for=outage.waits_for, why=outage.message, by_policy=True)
     return replace(found, command=outage.command, condition=condition)
 
@@ -195,8 +195,12 @@ def _recovery(
     if of_policy:
         return replace(found, waits_for=of_policy.waits_for, command="", by_policy=True)
     if busy := next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None):
-        return replace(found, waits_for="its recovery", command=f"cw-snapshot wait {busy.id}", condition="")
-    return replace(found, why="No policy has taken it up." if runner else "No policy runner is running.")
+        return replace(
+            found, waits_for="the running recovery", command=f"cw-snapshot wait {busy.id}", condition=""
+        )
+    return replace(
+        found, why="No policy is recovering the job." if runner else "No policy runner is running."
+    )
 
 
 def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> str:
@@ -214,4 +218,8 @@ def _subject(nodes: Sequence[str]) -> str:
 
 
 def _if_off(nodes: Sequence[str]) -> str:
-    return f"Only when you know that {_subject(nodes)} off, or the job may run twice" if nodes else ""
+    return (
+        f"Type this only if you know that {_subject(nodes)} off; otherwise the job may run twice"
+        if nodes
+        else ""
+    )

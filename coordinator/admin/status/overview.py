@@ -53,6 +53,7 @@ from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobReco
 from cw_snapshot.coordinator.records.leader import current_leader
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.records.recovery_history import PastRecovery, read_recoveries
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
@@ -89,6 +90,7 @@ class StatusOverview:
     """By name, the recent checkpoints or versions of weights, oldest first. They are no job's."""
     network: NetworkVerdict | None = None
     """None unless probes are always on."""
+    recoveries: list[PastRecovery] = field(default_factory=list)
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -134,6 +136,7 @@ class _OverviewReader:
         self._series: dict[str, list[TimelineEvent]] = {}
         self._probing = False
         self._network: NetworkVerdict | None = None
+        self._recoveries: list[PastRecovery] = []
 
     def with_records(self) -> _OverviewReader:
         """Return a reader that has read the records of jobs, operations and policies. A shared store is read
@@ -177,6 +180,8 @@ class _OverviewReader:
                     self._policy_state(job, source)
         with self._noting_errors("network probes"):
             self._probing = self._store_usable and is_always_on(settings)
+        with self._noting_errors("history of recoveries"):
+            self._recoveries = read_recoveries(shared) if self._store_usable else []
         with self._noting_errors("history of prunes"):
             self._pruning = read_stats(documents or own, REPOSITORY).message
         return self
@@ -234,6 +239,7 @@ class _OverviewReader:
                 for name, entries in sorted(self._series.items())
             },
             self._network,
+            self._recoveries,
         )
 
     @contextmanager
@@ -277,7 +283,9 @@ class _OverviewReader:
             elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
             else:
-                self._unread.append(f"job {job.id}: a migration is unfinished; `cw-snapshot settle {job.id}`")
+                self._unread.append(
+                    f"job {job.id}: a migration is unfinished; run `cw-snapshot settle {job.id}`"
+                )
         else:
             view = store.find(job.id)
             record, failed = view.record, view.exit_code and not view.signal
@@ -320,7 +328,7 @@ class _OverviewReader:
             event.text = str(record["phase"])
             event.done, event.seen = (sum(int(n[k]) for n in nodes) for k in ("done_bytes", "total_bytes"))
         elif event.outcome == records.DIED:
-            event.text = "Its command died. `cw-snapshot doctor` shows what it left behind."
+            event.text = "The operation's command died. `cw-snapshot doctor` shows what was left behind."
         elif event.failed:
             fix = record.get("fix")
             lines = [record.get("message"), *record.get("evidence", [])[:3], fix and f"Fix: {fix}"]

@@ -34,7 +34,7 @@ def recovery_text(operation: Mapping[str, Any]) -> str:
         work = redone_text(redone, recovery["redone_steps"])
         # A summary that an older release has put into the store lacks the field.
         if skipped := recovery.get("skipped_steps"):
-            parts.append(f"{skipped} steps skipped, and {work} computed while catching up")
+            parts.append(f"caught up by skipping {skipped} finished steps and computing {work} again")
         else:
             parts.append(f"{work} of work lost")
     return "; ".join(filter(None, [*parts, f"from {operation['snapshot']}"]))

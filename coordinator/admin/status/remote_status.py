@@ -66,7 +66,7 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
                 found += got
         return found, f"no complete answer within {limit.total_seconds():g} s"
     except EOFError:
-        return found, "the process that read it died"
+        return found, "the reading process died"
     finally:
         child.kill()
         child.join()

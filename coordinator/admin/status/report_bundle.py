@@ -242,7 +242,7 @@ _CONTENTS = {
     "tree.json": "processes, files and sockets of the job, with command lines and environments",
     "job.json": "what cw-snapshot knows about the job",
     RECORD: "the operation: outcome, message, findings, phases and their times",
-    PROGRESS: "its progress, now or when its command died",
+    PROGRESS: "the operation's progress, now or when its command died",
     "take-of-the-snapshot.json": "the operation that made the snapshot",
     "settings.json": "settings of cw-snapshot, and the variables that control it",
     "versions.json": "cw-snapshot, criu, kernel, distribution, Python, glibc",
@@ -272,7 +272,7 @@ def readme(bundle: ReportBundle, record: dict[str, Any], members: dict[str, Any]
         *(hidden or ["  nothing was found that looks secret"]),
         "",
         "Names of files, users and machines, addresses, and whatever does not look secret are NOT hidden.",
-        "Review it before you send it. The job's memory, output and files are not inside.",
+        "Review this archive before you send it. The job's memory, output and files are not inside.",
     ]
     return "\n".join(lines) + "\n"
 

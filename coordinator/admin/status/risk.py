@@ -134,12 +134,12 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     risks: list[str] = []
     doubts: list[str] = []
     if job.state == "unknown":
-        risks.append("can't tell whether it runs")
+        risks.append("can't tell whether the job runs")
     for finding in job.findings:
-        (risks if refusals([finding]) else doubts).append(f"found at its start: {finding.what}")
+        (risks if refusals([finding]) else doubts).append(f"found at the job's start: {finding.what}")
     for finding in job.running_findings:
         if refusals([finding]):
-            risks.append(f"it can't be taken: {finding.what}")
+            risks.append(f"the job can't be taken: {finding.what}")
         else:
             doubts.append(finding.what)
     loss, level, problem = _unsaved_work(job, now, runner=runner)
@@ -167,7 +167,7 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
     due = _next_snapshot_deadline(job.stats, job.started, saved)
     if saved is None:
         if job.restored_from:
-            return None, RiskLevel.RISK, "the snapshot it was restored from is gone or bad"
+            return None, RiskLevel.RISK, "the snapshot that the job was restored from is gone or damaged"
         if runner and due is not None and now <= due:
             return loss, RiskLevel.WATCH, "waiting for its first snapshot"
         return loss, RiskLevel.RISK, "no good snapshot of this run"
@@ -218,18 +218,18 @@ def _next_snapshot_deadline(stats: JobStats, started: float, saved: float | None
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
     newest = job.newest
     if job.state == "down":
-        return Risk(job, RiskLevel.RISK, ["it is down"])
+        return Risk(job, RiskLevel.RISK, ["the job is down"])
     if job.state == "partial":
-        return Risk(job, RiskLevel.RISK, ["it runs on only some of its nodes"])
+        return Risk(job, RiskLevel.RISK, ["the job runs on only some of its nodes"])
     went_on = newest is not None and newest.incarnation > job.incarnation
     if (
         not went_on
         and now - max(job.last_seen, job.started or 0, newest.at if newest else 0) < _ATTENTION_SECONDS
     ):
         if job.state == "lost":
-            return Risk(job, RiskLevel.RISK, ["it was killed, or its node restarted"])
+            return Risk(job, RiskLevel.RISK, ["the job was killed, or its node restarted"])
         if job.state == "failed":
-            return Risk(job, RiskLevel.WATCH, ["it exited with an error"])
+            return Risk(job, RiskLevel.WATCH, ["the job exited with an error"])
     return Risk(job, RiskLevel.OVER, [])
 
 

@@ -48,7 +48,7 @@ def unhealed_jobs(
                 for job, obstacle in _saved(documents, HEALING, "chart", record.id):
                     yield job, obstacle if ordinary_uid() is None else replace(obstacle, message=_FOR_ROOT)
     except CwError as error:
-        warn(f"jobs on several nodes that can't be healed are not shown. {error.message}")
+        warn(f"could not check whether the jobs on nodes can be healed. {error.message}")
 
 
 def _saved(documents: PolicyStateStorage, folder: str, part: str, job: str) -> list[tuple[str, Obstacle]]:

@@ -34,7 +34,7 @@ class Outage:
     code: str = RECOVERING
     """`RECOVERING`, or the error code of the last refusal or failure."""
     message: str = ""
-    waits_for: str = "its recovery"
+    waits_for: str = "the running recovery"
     """Completes the sentence "The policy waits for ..."."""
     command: str = ""
     """The command that ends the wait; empty if there is none."""
@@ -48,7 +48,7 @@ class Outage:
         return replace(self, nodes=list(lost), trees=trees, evidence=list(evidence))
 
     def recovering(self, attempt: int, tries: int) -> Outage:
-        waits_for = f"its recovery, try {attempt} of {tries}"
+        waits_for = f"the running recovery, try {attempt} of {tries}"
         return replace(self, code=RECOVERING, message="", waits_for=waits_for, command="")
 
     def blocked(self, job: str, code: str, message: str, broken: Sequence[str]) -> Outage:
@@ -69,7 +69,7 @@ class Outage:
         elif code == CANNOT_STAY:
             waits_for, words = "new containers for all ranks", []
         elif code in _GIVEN_UP:
-            waits_for = "you: it does not try again"
+            waits_for = "you, because it will not try again"
         elif code in NO_REPOSITORY:
             waits_for, words = "the repository", []
         elif code == "nothing-to-recover-from":

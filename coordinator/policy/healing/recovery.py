@@ -328,6 +328,7 @@ class AutoRecovery:
         evidence += [f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}" for n in gone if n not in causes]
         evidence += map(str, self._faults)
         supervisor.log_once("state", f"{'down' if causes else 'lost nodes'}: {'; '.join(evidence)}")
+        supervisor.announce_loss(lost, evidence)
         outage = supervisor.state.outage or Outage(
             supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
         )

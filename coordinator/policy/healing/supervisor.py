@@ -244,6 +244,15 @@ class JobSupervisor:
         more = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, more))
 
+    def announce_loss(self, nodes: Sequence[str], evidence: Sequence[str]) -> None:
+        """Queue the event `lost`, unless this outage is already known.
+
+        The outage is saved, so a new leader does not repeat the event. An old job that no runner has seen
+        running is no reason to wake anybody.
+        """
+        if self.lost and self.state.outage is None:
+            self.events.put_nowait(("lost", "node loss", {"nodes": list(nodes), "evidence": list(evidence)}))
+
     def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:
         """Return `state` for a job that runs again after a recovery or migration, and have the runner make a
         new snapshot of it at once.
@@ -340,7 +349,7 @@ class JobSupervisor:
             self.log_once("spares", f"passing over spares: {'; '.join(why)}", sorted(unfit))
         why = [*why, *others] or ["the cluster has no other node"]
         return chosen, Blocker(
-            "no-spares", "; ".join([f"{count} needed, {len(chosen)} healthy and free", *why])
+            "no-spares", "; ".join([f"spares: {count} needed, {len(chosen)} healthy and free", *why])
         )
 
     async def choose_standbys(
@@ -371,7 +380,7 @@ class JobSupervisor:
         unfit: dict[str, str] = {}
         for supervisor in self.shared.supervisors.values():
             left = decisions.quarantined_nodes(supervisor.state, self.ticks)
-            unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
+            unfit |= dict.fromkeys(sorted(left), "was found sick within the last hour")
         if self.rules.migrate:
             found = await self.check_health(job, [n for n in nodes if n not in unfit], self.rules.migrate)
             unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.admin.status.cluster_status import TreeAnswers
     from cw_snapshot.coordinator.cluster.hook_states import Readiness
 
 _LONGEST_COMMAND = 200
@@ -36,20 +37,25 @@ def _processes(view: JobView) -> str:
         return "-"
 
 
-def _state(
-    context: CommandContext,
-    jobs: ClusterJobStore,
-    job: ClusterJob,
-    unknown: dict[str, set[str]],
-    listed: set[str],
-    findings: dict[str, list[Finding]],
-) -> str:
-    """Return a cluster job's state: `running` if all trees run, `partial` if some do, `unknown` if a node
-    does not answer, and otherwise `ended` or `lost`.
+@dataclass(slots=True)
+class _Asked:
+    """What the nodes have said of one job."""
 
-    :param unknown: collects, by job, why its nodes don't answer.
+    job: ClusterJob
+    state: str
+    """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer, and otherwise
+    `ended` or `lost`.
+    """
+    trees: TreeAnswers = field(default_factory=dict)
+    errors: set[str] = field(default_factory=set)
+    """Why nodes have not answered."""
+    findings: list[Finding] = field(default_factory=list)
+
+
+def _ask(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _Asked:
+    """Ask the nodes of a job.
+
     :param listed: the ids of the jobs that are still listed as running.
-    :param findings: collects what the checks of each job's trees have found.
     """
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
@@ -57,23 +63,17 @@ def _state(
     try:
         cluster = context.cluster()
         now, trees = current_tree_states(jobs, job, cluster)
-        findings[job.id] = findings_of(now, trees)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
     except CwError as error:
-        if job.stopped:
-            return "ended"
-        unknown[job.id] = {str(error)}
-        return "unknown"
-    unknown[job.id] = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
-    return listed_state(survey_of_answers(now, trees))
+        return _Asked(job, "ended") if job.stopped else _Asked(job, "unknown", errors={str(error)})
+    errors = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
+    return _Asked(now, listed_state(survey_of_answers(now, trees)), trees, errors, findings_of(now, trees))
 
 
-def _down_jobs(
-    context: CommandContext, known: list[ClusterJob], states: dict[str, str], listed: set[str]
-) -> dict[str, str]:
-    """Return the cause for each job that is down, by the rule of `cluster status`."""
-    jobs = [job for job in known if states[job.id] in ("unknown", "partial") and job.id in listed]
+def _down_jobs(context: CommandContext, active: list[_Asked], *, store_usable: bool) -> dict[str, str]:
+    """Return the cause for each of the active jobs that is down, by the rule of `cluster status`."""
+    jobs = [(one.job, one.trees) for one in active if one.state in ("unknown", "partial", "lost")]
     if not (jobs and context.settings.cluster):
         return {}
     # Slow to import, so only when a job is in doubt.
@@ -81,8 +81,8 @@ def _down_jobs(
     from cw_snapshot.coordinator.schedulers.membership import Membership
 
     try:
-        cluster = context.cluster()
-        outages = find_outages(jobs, Membership.of(context.settings).listing(), cluster)
+        listing = Membership.of(context.settings).listing()
+        outages = find_outages(jobs, listing, context.cluster(), store_usable=store_usable)
     except CwError:  # the jobs stay `unknown`, and a note says why the nodes can't be asked
         return {}
     return {job: outage.cause for job, outage in outages.items()}
@@ -150,11 +150,11 @@ def _note_same_step(job: str, state: Readiness) -> None:
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
     if state.steps_since_take is not None:
         steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
-        note(f"  it could skip {steps} since the last take")
+        note(f"  a recovery could skip {steps} since the last take")
     elif state.skippable_steps is not None:
-        note("  once the job has a snapshot")
+        note("  this holds once the job has a snapshot")
     elif state.verdict == "ready":
-        note("  as far as its hook or agents, which are of an older release, can tell")
+        note("  this is not certain: the job's hook or agents are of an older release, which checks less")
 
 
 def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> None:
@@ -182,17 +182,16 @@ def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], l
 def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
-    The warnings from each running job's start, and from the checks since then, follow the table, on stderr.
-    So does one if the next dead witness of a lease would end a job.
+    Warnings follow the table, on stderr. They come from the checks at each job's start and since. Another
+    warning says if a job's lease would end with the death of one more witness.
     """
     store = context.store()
     on_nodes = store.cluster
     views, known = _read_jobs(store, everything=everything)
-    unknown: dict[str, set[str]] = {}
     listed = on_nodes.listed()
     found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
-    found_on_nodes: dict[str, list[Finding]] = {}
-    states = {job.id: _state(context, on_nodes, job, unknown, listed, found_on_nodes) for job in known}
+    asked = {job.id: _ask(context, on_nodes, job, listed) for job in known}
+    states = {job: one.state for job, one in asked.items()}
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
@@ -200,8 +199,8 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     known = [_read_again(context, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
     outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
-    # Without the cluster store, this machine's copy of a record may name nodes that the job has left.
-    down = {} if outage else _down_jobs(context, known, states, listed)
+    active = [one for job, one in asked.items() if job in listed]
+    down = _down_jobs(context, active, store_usable=outage is None)
     same_step = _same_step_states(context, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
@@ -212,7 +211,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         for record in (view.record for view in views if view.runs):
             _warn(record.id, record.start_findings, found_here[record.id])
         for job in live_jobs:
-            _warn(job.id, job.start_findings, found_on_nodes.get(job.id, []))
+            _warn(job.id, job.start_findings, asked[job.id].findings)
         for name, state in same_step.items():
             _note_same_step(name, state)
 
@@ -223,22 +222,20 @@ def ps_command(context: CommandContext, everything: bool) -> None:
             "cluster_jobs": [
                 {**asdict(job), "state": states[job.id], "down": down.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
-                | _findings_field(found_on_nodes.get(job.id, []))
+                | _findings_field(asked[job.id].findings)
                 for job in cluster_jobs
             ],
         },
         text,
     )
     _note_problems(context, outage, live_jobs)
-    _note_states(down, unknown)
+    _note_states(down, {job: one.errors for job, one in asked.items()})
 
 
 def _note_problems(context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
     """Say on stderr whether the table is out of date, and which leases are short of witnesses."""
     if outage:
-        note(
-            printable(f"note: jobs on nodes are listed as this machine has last read them. {outage.message}")
-        )
+        note(printable(f"note: jobs on nodes are listed from this machine's last copy. {outage.message}"))
     if leased := [job for job in live_jobs if job.lease]:
         from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 

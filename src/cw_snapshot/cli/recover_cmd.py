@@ -171,10 +171,8 @@ def _print_lost_work(report: RecoverReport) -> None:
     if (replay := report.same_step) and replay.steps_lost is None:
         click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
     elif replay:
-        skipped = f"{replay.skipped_steps} steps were skipped"
-        click.echo(
-            f"  {replay.steps_lost} steps lost: the job goes on after step {replay.step}, and {skipped}"
-        )
+        click.echo(f"  {replay.steps_lost} steps lost: the job goes on after step {replay.step}")
+        click.echo(f"  {replay.skipped_steps} steps since the snapshot did not have to be computed again")
         if replay.reason:
             click.echo(printable(f"  {replay.reason}"))
     again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"

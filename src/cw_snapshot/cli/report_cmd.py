@@ -78,4 +78,6 @@ def report_command(
         "missing": bundle.missing,
         "redacted": bundle.redacted,
     }
-    context.emit("report", document, lambda: click.echo(f"{target}  [{size_text(size)}, for root alone]"))
+    context.emit(
+        "report", document, lambda: click.echo(f"{target}  [{size_text(size)}, readable only by root]")
+    )

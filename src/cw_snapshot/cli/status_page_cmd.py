@@ -19,7 +19,9 @@ from cw_snapshot.errors import ExitCode, UsageError
 @settings_options("repository", "cluster")
 @click.option("--output", metavar="FILE|-", help="File, folder, or - for stdout (default: this folder).")
 @click.option("--force", is_flag=True, help="Replace the file if it exists.")
-@click.option("--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the store (30s).")
+@click.option(
+    "--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the repository (30s)."
+)
 def status_page_command(
     context: CommandContext, output: str | None, force: bool, timeout: str | None
 ) -> None:
@@ -102,5 +104,5 @@ def write_status_page(
         "report-html",
         {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread}
         | {"down": [asdict(outage) for outage in found.outages]},
-        lambda: click.echo(f"{target}  [{size_text(size)}, for root alone]"),
+        lambda: click.echo(f"{target}  [{size_text(size)}, readable only by root]"),
     )

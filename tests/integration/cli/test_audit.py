@@ -133,7 +133,7 @@ UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
     "status-page, weights follow": "they show no memory",
     "cluster init, cluster issue, cluster write, cluster rotate": "they only write files in their folder",
-    "cluster check, cluster nodes, cluster status": "they touch no job and no snapshot",
+    "cluster check, cluster nodes, cluster savings, cluster status": "they touch no job and no snapshot",
     "network test, network probe, network plugin-path, goodput": "they touch no job and no snapshot",
     "gpu-check": "it touches only jobs and snapshots of its own, in a temporary folder",
     "network audit": "it touches no job and no snapshot",

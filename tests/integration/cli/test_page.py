@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOver
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
+from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
 from tests.support.browser import chromium
 from tests.support.fabric_verdicts import verdict
@@ -61,7 +62,8 @@ def page(folder, text, jobs=4, age=0, down=7):
     ]
     cluster = outages, nodes, StoreHealth(not down, text, (text,)), [text], {text: entries}
     network = verdict(["spine2 -> leaf1"], ["leaf2 -> spine1"], ["leaf1 -> spine1"], 2, 2, 2, prefix=text)
-    found = StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster, network)
+    past = [PastRecovery(now - 50, text, 2, 16, 999, 9)]
+    found = StatusOverview(text, text, now, True, verdicts, [text] * 5, text, *cluster, network, past)
     path.write_bytes(render(found))
     return path.as_uri()
 
@@ -167,3 +169,9 @@ def test_finding_one_job_in_a_thousand(browser, tmp_path):
     assert browser.each(".job:not([hidden]) .name b") == ["llama-998."]
     assert browser.each(".group:not([hidden]) h2") == ["Protected 1 of 250"]
     browser.assert_quiet()
+
+
+def test_the_picture_draws_dead_nodes_in_red_also_without_their_links(browser, tmp_path):
+    nodes = [NodeOverview("n1"), *(NodeOverview(name, NodeCondition.SILENT) for name in ("n2", "n9"))]
+    browser.open(network_page(tmp_path, verdict(nodes=4), nodes=nodes))
+    assert browser.each("#network g.dead text") == ["n2:eth0", "n9"]

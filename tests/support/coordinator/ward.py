@@ -90,9 +90,10 @@ class Ward:
             self.time += seconds
             asyncio.run(look())
 
-    def events(self) -> list[str]:
+    def events(self, *, losses: bool = False) -> list[str]:
+        """The events since the last call; with `losses` also the event `lost` that begins each outage."""
         found = [self.supervisor.events.get_nowait() for _ in range(self.supervisor.events.qsize())]
-        return [more.get("code", event) for event, _, more in found]
+        return [more.get("code", event) for event, _, more in found if losses or event != "lost"]
 
     async def run_command(self, words: Sequence[str], _: JobRules) -> CommandResult:
         if self.job.owner and words[0] == "recover":

@@ -8,10 +8,12 @@ from collections.abc import Iterator, Sequence
 from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
+from cw_snapshot.cli.status_page.savings_text import method_lines, saved_text
 from cw_snapshot.cli.status_page.texts import LONGEST, figure, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
+from cw_snapshot.coordinator.admin.status.savings import Baseline, add_up
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
@@ -32,7 +34,7 @@ def outages(found: StatusOverview) -> Iterator[Html]:
     jobs = {rated.job.id: rated.job for rated in found.jobs}
     cards = [_outage(outage, jobs[outage.job], found.at) for outage in found.outages]
     if found.store and not found.store.usable:
-        text = "The cluster's store is away. Running jobs go on, and so do their takes."
+        text = "The cluster store is unreachable. Running jobs go on, and so do their takes."
         title = tag("h2", "No job can start, migrate or recover")
         cards.insert(0, tag("div.outage.risk", title, tag("p", text), *_command("", "cw-snapshot doctor")))
     if cards:
@@ -40,7 +42,7 @@ def outages(found: StatusOverview) -> Iterator[Html]:
 
 
 def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
-    since = "unknown", "no runner or lease has timed it"
+    since = "unknown", "the job has no policy runner or lease that could tell"
     if outage.since is not None:
         since = span_text(now - outage.since), f"since {utc_text(outage.since)} UTC"
     redo = "unknown", "its snapshots could not be read"
@@ -51,7 +53,7 @@ def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
     elif job.snapshots is not None:
         redo = "all", "the repository has no good snapshot"
     why = truncate(outage.why, LONGEST)
-    waits = "The policy waits for" if outage.by_policy else "It waits for"
+    waits = "The policy waits for" if outage.by_policy else "The job waits for"
     return tag(
         "div.outage.risk",
         tag("h2", tag("b", outage.job), f" is down: {outage.cause}"),
@@ -93,7 +95,7 @@ def cluster(found: StatusOverview) -> Iterator[Html]:
 
 def _nodes_figure(nodes: Sequence[NodeOverview]) -> Html:
     if not nodes:
-        return figure("Nodes", "unknown", "they could not be asked", "watch")
+        return figure("Nodes", "unknown", "the nodes could not be asked", "watch")
     silent = [node.name for node in nodes if not node.answers]
     value = f"{len(nodes) - len(silent):,} of {len(nodes):,} answer"
     return figure("Nodes", value, f"no answer: {_listed(silent)}" if silent else "", "risk" if silent else "")
@@ -104,18 +106,18 @@ def _spares_figure(nodes: Sequence[NodeOverview]) -> Html:
         return figure("Spares", "unknown", "", "watch")
     if free := [node.name for node in nodes if node.is_free_spare]:
         return figure("Spares", f"{len(free):,} free", _listed(free))
-    return figure("Spares", "none free", "a recovery would wait for one", "watch")
+    return figure("Spares", "none free", "a recovery would have to wait for a spare", "watch")
 
 
 def _store_figure(found: StatusOverview) -> Html:
     if (store := found.store) is None:
-        return figure("Store", "this machine", "its state directory")
+        return figure("Cluster store", "this machine", "its state directory")
     summary = truncate(store.summary, LONGEST)
     if not store.usable:
-        return figure("Store", "away", summary, "risk")
+        return figure("Cluster store", "unreachable", summary, "risk")
     if store.warnings or store.failures:
-        return figure("Store", "needs attention", summary, "watch")
-    return figure("Store", "healthy", summary)
+        return figure("Cluster store", "needs attention", summary, "watch")
+    return figure("Cluster store", "healthy", summary)
 
 
 def _node(node: NodeOverview) -> Html:
@@ -148,3 +150,18 @@ def recoveries(found: StatusOverview) -> Iterator[Html]:
         yield tag(
             "section", tag("h2", "Recovered in 24 h"), tag("div.card.lines", *first_few(rows)), id="recovered"
         )
+
+
+def savings(found: StatusOverview) -> Iterator[Html]:
+    """Yield the section that adds up all recorded recoveries, if there are any."""
+    total = add_up(found.recoveries, Baseline())
+    if total.first_at is None:
+        return
+    figures = tag(
+        "div.facts",
+        figure("Failures survived", f"{total.failures_survived:,}", f"since {utc_text(total.first_at)} UTC"),
+        figure("Saved", saved_text(total), "an estimate, against restarts from checkpoints"),
+    )
+    lines = [*method_lines(total.baseline), "`cw-snapshot cluster savings` takes your own figures."]
+    method = tag("details", tag("summary", "Method"), tag("p", " ".join(lines)))
+    yield tag("section", tag("h2", "Savings"), tag("div.card.lines", figures, method), id="savings")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from cw_snapshot.cli.base.tables import truncate
@@ -41,9 +41,11 @@ _TONES = {
 _Point = tuple[float, float]
 
 
-def network_section(verdict: NetworkVerdict) -> Html:
+def network_section(verdict: NetworkVerdict, dead_nodes: Collection[str] = ()) -> Html:
     """Return the section `#network`. A fabric without traced links gets no picture, and neither does a large
     one without suspects.
+
+    :param dead_nodes: are drawn in red, also if no probe crosses their links any more.
     """
     toned = [
         (next((tone for start, tone in _TONES.items() if line.startswith(start)), ""), line)
@@ -51,24 +53,35 @@ def network_section(verdict: NetworkVerdict) -> Html:
     ]
     toned.sort(key=lambda pair: (pair[0] != ".risk", not pair[0]))
     rows = [tag(f"p{tone}", line) for tone, line in toned]
-    picture = [tag("div", _picture(verdict.drawn), _legend(verdict))] if verdict.drawn else []
+    picture = []
+    if verdict.drawn:
+        picture = [tag("div", _picture(verdict.drawn, dead_nodes), _legend(verdict, dead_nodes))]
     return tag(
         "section", tag("h2", "Network"), tag("div.card.lines", *first_few(rows), *picture), id="network"
     )
 
 
-def _legend(verdict: NetworkVerdict) -> Html:
+def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:
     states = {one.state for one in verdict.drawn}
     keys = [
         tag("small", tag("svg.fabric.key", _line(state, (0, 9), (44, 9)), viewBox="0 0 44 18"), text)
         for state, text in reversed(_STATES.items())
         if state in states
     ]
+    if dead_nodes:
+        box = tag("g.dead", tag("rect", x=2, y=2, width=40, height=14, rx=4))
+        keys.insert(0, tag("small", tag("svg.fabric.key", box, viewBox="0 0 44 18"), "node does not answer"))
     return tag("p.legend", *keys, tag("small", f"{len(verdict.drawn):,} links shown, one for each direction"))
 
 
-def _picture(links: Sequence[DrawnLink]) -> Html:
+def _picture(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> Html:
     rows = _rows(links)
+    nics = {name for one in links for name, tier in _ends_and_tiers(one) if tier == 0}
+    dead = sorted(nic for nic in nics if nic.partition(":")[0] in dead_nodes)
+    # A dead node answers no trace, so its leaf may be unknown. It then stands alone, below the others.
+    if unlinked := sorted(set(dead_nodes) - {nic.partition(":")[0] for nic in dead}, key=_by_number):
+        rows.append(unlinked)
+        dead += unlinked
     at: dict[str, _Point] = {
         name: (_WIDTH * (column + 0.5) / len(row), _BOX + _ROW * number)
         for number, row in enumerate(rows)
@@ -83,10 +96,15 @@ def _picture(links: Sequence[DrawnLink]) -> Html:
         for one in links
         if one.state == state
     ]
-    names = [shape for row in rows for shape in _names(row, at, wanted)]
-    label = "; ".join(["The links of the network", *(f"{one.link}: {one.state}" for one in marked)])
+    names = [shape for row in rows for shape in _names(row, at, [*dead, *wanted], dead)]
+    facts = [*(f"{name}: no answer" for name in dead), *(f"{one.link}: {one.state}" for one in marked)]
+    label = "; ".join(["The links of the network", *facts])
     box = f"0 0 {_WIDTH} {2 * _BOX + _ROW * (len(rows) - 1)}"
     return tag("svg.fabric", *lines, *names, viewBox=box, role="img", aria_label=truncate(label, 400))
+
+
+def _ends_and_tiers(drawn: DrawnLink) -> Iterator[tuple[str, int]]:
+    return zip((drawn.link.source, drawn.link.target), drawn.tiers, strict=True)
 
 
 def _rows(links: Sequence[DrawnLink]) -> list[list[str]]:
@@ -94,7 +112,7 @@ def _rows(links: Sequence[DrawnLink]) -> list[list[str]]:
     tiers, leaf = dict[str, int](), dict[str, str]()
     for one in links:
         ends = one.link.source, one.link.target
-        tiers |= zip(ends, one.tiers, strict=True)
+        tiers |= _ends_and_tiers(one)
         if 0 in one.tiers:
             leaf[ends[one.tiers.index(0)]] = ends[1 - one.tiers.index(0)]
     rows = defaultdict(list)
@@ -129,9 +147,11 @@ def _line(state: str, source: _Point, target: _Point, title: str = "") -> Html:
     return tag(f"g.{state}", tag("title", title) if title else "", *shapes)
 
 
-def _names(row: Sequence[str], at: dict[str, _Point], wanted: Sequence[str]) -> Iterator[Html]:
-    """Yield a tier's switches or NICs: a box with the name where that fits, and else a dot. The ends of
-    suspects get their room first.
+def _names(
+    row: Sequence[str], at: dict[str, _Point], wanted: Sequence[str], dead: Collection[str]
+) -> Iterator[Html]:
+    """Yield a tier's switches or NICs: a box with the name where that fits, and else a dot. The `wanted`
+    names get their room first.
     """
     taken, boxes = list[tuple[float, float]](), []
     for name in dict.fromkeys([*(name for name in wanted if name in row), *row]):
@@ -140,10 +160,11 @@ def _names(row: Sequence[str], at: dict[str, _Point], wanted: Sequence[str]) -> 
         left = min(max(x - width / 2, 1), _WIDTH - width - 1)
         crowded = width + _GAP > _WIDTH / len(row) and name not in wanted
         if crowded or any(left < end + _GAP and start < left + width + _GAP for start, end in taken):
-            yield tag("circle", tag("title", name), cx=round(x), cy=y, r=3)
+            yield tag("circle.dead" if name in dead else "circle", tag("title", name), cx=round(x), cy=y, r=3)
             continue
         taken.append((left, left + width))
         frame = tag("rect", x=round(left), y=y - _BOX / 2, width=round(width), height=_BOX, rx=5)
         words = tag("text", text, x=round(left + width / 2), y=y + 4)
-        boxes.append(tag("g.end" if name in wanted else "g", tag("title", name), frame, words))
+        selector = "g.dead" if name in dead else "g.end" if name in wanted else "g"
+        boxes.append(tag(selector, tag("title", name), frame, words))
     yield from boxes

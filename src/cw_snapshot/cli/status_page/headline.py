@@ -22,7 +22,7 @@ def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
     if down := found.outages:
         return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
     if found.store and not found.store.usable:
-        return RiskLevel.RISK, "The cluster's store is away"
+        return RiskLevel.RISK, "The cluster store is unreachable"
     if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
     if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
@@ -30,7 +30,7 @@ def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
             return RiskLevel.WATCH, f"{len(links)} links are faulty"
         return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
     if found.unread and RiskLevel.RISK not in levels:
-        return RiskLevel.WATCH, "Some facts are missing"
+        return RiskLevel.WATCH, "Some facts could not be read"
     worst = min(levels, default=RiskLevel.OVER)
     if worst is RiskLevel.OVER:
         return worst, "No job runs here"

@@ -40,7 +40,8 @@ def render(found: StatusOverview) -> bytes:
         "committed and not marked as bad; only a drill proves that it restores. Losses leave out the time to "
         "queue and restore.",
     )
-    network = [network_section(found.network)] if found.network else []
+    dead = [node.name for node in found.nodes if node.is_gone]
+    network = [network_section(found.network, dead)] if found.network else []
     clear = bool(found.network and found.network.state == "clear")
     main = tag(
         "main",
@@ -52,6 +53,7 @@ def render(found: StatusOverview) -> bytes:
         _totals(found),
         *_jobs(found),
         *_series(found),
+        *cluster_sections.savings(found),
         *(network if clear else []),
     )
     return document(f"{headline} · cw-snapshot on {found.host}", header, main, footer, tag("script", SCRIPT))
@@ -92,16 +94,24 @@ def _totals(found: StatusOverview) -> Html:
     cost = "unknown" if live and unknown == len(live) else _cost(sum(v.node_seconds for v in live))
     ended = [op for v in found.jobs for op in v.job.operations if not op.runs and found.at - op.at < 86400]
     remark = (
-        f"leaves out {count_text(unknown, 'job')} with an unknown loss" if unknown else "if it hit every job"
+        f"leaves out {count_text(unknown, 'job')} with an unknown loss"
+        if unknown
+        else "summed over all running jobs"
     )
+    protected = sum(rated.level is RiskLevel.SAFE for rated in live)
+    down = len(found.outages)
     return tag(
         "section.totals",
         figure("A failure now would cost", cost, remark),
         figure(
-            "Protected", f"{sum(v.level is RiskLevel.SAFE for v in live):,} of {len(live):,}", "running jobs"
+            "Protected",
+            f"{protected:,} of {len(live) + down:,}",
+            f"jobs, with {down:,} down" if down else "running jobs",
         ),
         figure(
-            "Failed in 24 h", f"{sum(op.failed for op in ended):,} of {len(ended):,}", "recorded operations"
+            "Failed operations in 24 h",
+            f"{sum(op.failed for op in ended):,} of {len(ended):,}",
+            "takes, restores and others",
         ),
     )
 

@@ -151,7 +151,9 @@ def test_an_address_without_a_counterpart_is_refused_only_if_it_is_used() -> Non
     )
     with pytest.raises(PlacementError) as refused:
         place([uses_second], ["n3"], fewer)
-    assert refused.value.evidence == ["tree 0: it uses 10.0.1.1 of n1; n3 has none for it"]
+    assert refused.value.evidence == [
+        "tree 0 uses the address 10.0.1.1 of n1, and n3 has no address to replace it"
+    ]
 
 
 def test_interfaces_of_other_names_in_their_order() -> None:

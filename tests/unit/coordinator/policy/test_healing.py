@@ -79,7 +79,7 @@ def test_waits_for_a_healthy_spare_and_does_not_go_back(tmp_path: Path) -> None:
         ward.sick = set(sick)
         ward.wait(times=3)
     assert ward.events() == ["no-spares", "healed", "no-spares"]
-    for evidence in ("c is sick: it flaps", "migrating a -> c: a (nic): it flaps", "a was left as sick"):
+    for evidence in ("c is sick: it flaps", "migrating a -> c: a (nic): it flaps", "a was found sick"):
         assert evidence in "\n".join(ward.log)
 
 
@@ -270,6 +270,14 @@ policies: [{name: a, selector: {job_id: a}}, {name: b, selector: {job_id: b}}]
     assert caught.value.evidence == ["p:2: defaults.recover: does nothing without `on_node_loss: recover`"]
 
 
+def test_the_webhook_hears_of_a_lost_node_once_and_before_the_recovery(ward: Ward) -> None:
+    ward.wait()
+    ward.dead, ward.result = {"b"}, "death-unproven"
+    for _ in range(3):
+        ward.wait()
+    assert ward.events(losses=True) == ["lost", "death-unproven"]
+
+
 def test_a_loss_after_a_false_alarm_is_logged(ward: Ward) -> None:
     for dead, result in (({"b"}, "death-unproven"), (set(), "ok"), ({"b"}, "ok")):
         ward.dead, ward.result = dead, result
@@ -333,7 +341,7 @@ def test_the_next_runner_sends_an_event_that_was_only_queued(ward: Ward) -> None
 @pytest.mark.parametrize(
     ("result", "code", "waits_for", "command"),
     [
-        ("killed", "recovering", "its recovery, try 1 of 3", ""),
+        ("killed", "recovering", "the running recovery, try 1 of 3", ""),
         ("death-unproven", "death-unproven", "proof that b is dead", "cw-snapshot recover j --assume-dead b"),
         ("no-spare", "no-spare", "a spare", "cw-snapshot recover j --spares NODE"),
         ("store-unreachable", "store-unreachable", "the repository", ""),

@@ -1,5 +1,7 @@
 """The metrics of nodes and spares."""
 
+import time
+
 from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview
 
@@ -34,3 +36,12 @@ def test_nodes_that_could_not_be_asked_are_not_called_up():
 
 def test_only_the_leader_exports_them():
     assert values(NodeMetrics(lambda: NODES, lambda: False, print)) == {}
+
+
+def test_answers_are_not_exported_for_long_while_a_round_hangs(monkeypatch):
+    metrics = NodeMetrics(lambda: NODES, lambda: True, print)
+    metrics.renew()
+    later = time.monotonic() + 600
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    (checked,) = metrics.families()
+    assert (checked.name, checked.samples[0].value) == ("cw_snapshot_nodes_checked", 0)

@@ -12,7 +12,10 @@ RECOVERY = {"outage_seconds": None, "redone_seconds": 1.4, "redone_steps": 3}
     [
         ({}, "1.4 s (3 steps) of work lost"),
         ({"skipped_steps": 0}, "1.4 s (3 steps) of work lost"),
-        ({"skipped_steps": 254}, "254 steps skipped, and 1.4 s (3 steps) computed while catching up"),
+        (
+            {"skipped_steps": 254},
+            "caught up by skipping 254 finished steps and computing 1.4 s (3 steps) again",
+        ),
     ],
 )
 def test_steps_that_a_replay_computes_are_not_called_lost(more, expected):

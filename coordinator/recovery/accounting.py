@@ -1,0 +1,54 @@
+"""Adds a successful recovery to the cluster's history, for `cluster savings` and the status page."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from datetime import datetime
+
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.operation_records import outage_seconds
+from cw_snapshot.coordinator.records.recovery_history import PastRecovery, add_recoveries
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.reports import RecoverReport
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.format.commit import Commit
+
+
+def record_recovery(
+    settings: Settings, job: ClusterJob, report: RecoverReport, durable: Commit | None, waited: float | None
+) -> None:
+    """Record the recovery. The job already runs again, so a failure here only adds a note to the report.
+
+    :param job: the record of the incarnation that was lost.
+    :param durable: a snapshot of the job in the repository, which tells the number of its GPUs.
+    :param waited: for how many seconds a policy had seen the job down when the recovery began.
+    """
+    now = time.time()
+    down = outage_seconds(asdict(report), waited) or 0.0
+    started = datetime.fromisoformat(job.first_started or job.started).timestamp()
+    recovery = PastRecovery(
+        at=round(now, 3),
+        job=job.id,
+        nodes=len(set(job.nodes)),
+        gpus=_count_gpus(settings, durable, report.notes) if durable else 0,
+        worked_seconds=round(max(0.0, now - down - started), 1),
+        lost_seconds=round(down + (report.redone_seconds or 0.0), 1),
+    )
+    try:
+        add_recoveries(open_store(settings), [recovery])
+    except (CwError, OSError) as error:
+        report.notes.append(f"`cluster savings` will not count this recovery: {error}")
+
+
+def _count_gpus(settings: Settings, commit: Commit, notes: list[str]) -> int:
+    try:
+        trees = metadata_of_trees(open_repository(settings), commit)
+    except (CwError, OSError) as error:
+        notes.append(f"`cluster savings` will count no GPUs for this recovery: {error}")
+        return 0
+    # Trees on one node may share a GPU.
+    return len({uuid for tree in trees if "gpu" in tree for uuid in tree["gpu"]["bytes"]})

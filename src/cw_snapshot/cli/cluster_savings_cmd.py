@@ -1,0 +1,84 @@
+"""`cw-snapshot cluster savings`: add up the failures survived and the GPU-hours saved."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from cw_snapshot._text import count_text
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.errors import UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.admin.status.savings import Savings
+
+
+def _seconds(option: str, text: str | None, default: float) -> float:
+    try:
+        return default if text is None else parse_duration(text).total_seconds()
+    except ValueError as error:
+        raise UsageError(what=f"{option}: {error}") from error
+
+
+def _print(total: Savings, by_job: dict[str, Savings]) -> None:
+    from cw_snapshot.cli.status_page.savings_text import method_lines, saved_text
+    from cw_snapshot.cli.status_page.texts import utc_text
+
+    if total.first_at is None:
+        click.echo("no recovery is recorded for that time")
+        return
+    survived = count_text(total.failures_survived, "failure")
+    click.echo(f"{survived} survived since {utc_text(total.first_at)} UTC; about {saved_text(total)} saved\n")
+    rows = []
+    for job, one in by_job.items():
+        hours = (one.gpu_hours_lost, one.gpu_hours_saved, one.node_hours_lost, one.node_hours_saved)
+        rows.append((job, str(one.failures_survived), *(f"{value:,.1f}" for value in hours)))
+    print_table(("JOB", "FAILURES", "GPU-HOURS LOST", "SAVED", "NODE-HOURS LOST", "SAVED"), rows)
+    click.echo("\n" + "\n".join(method_lines(total.baseline)))
+
+
+@command("savings")
+@settings_options("cluster")
+@click.option("--last", metavar="DURATION", help="Count only this much of the past, such as 7d.")
+@click.option("--checkpoint-interval", metavar="DURATION", help="How often your jobs would checkpoint (1h).")
+@click.option(
+    "--restart-time", metavar="DURATION", help="How long they would need from a failure to a step (10m)."
+)
+def savings_command(
+    context: CommandContext, last: str | None, checkpoint_interval: str | None, restart_time: str | None
+) -> None:
+    """Add up the failures that jobs have survived, and the GPU-hours that this has saved.
+
+    The cost of each recovery is measured. What the failure would have cost without cw-snapshot is estimated
+    from --checkpoint-interval and --restart-time, so give your own figures. The newest 1,000 recoveries
+    are kept.
+
+    \b
+    cw-snapshot cluster savings --last 7d --checkpoint-interval 30m --restart-time 15m
+    """
+    from cw_snapshot.coordinator.admin.status.savings import Baseline, add_up
+    from cw_snapshot.coordinator.records.recovery_history import read_recoveries
+    from cw_snapshot.coordinator.records.store.opening import open_store
+
+    usual = Baseline()
+    baseline = Baseline(
+        _seconds("--checkpoint-interval", checkpoint_interval, usual.checkpoint_seconds),
+        _seconds("--restart-time", restart_time, usual.restart_seconds),
+    )
+    now = time.time()
+    since = now - _seconds("--last", last, now)
+    context.store()
+    recoveries = [one for one in read_recoveries(open_store(context.settings)) if one.at >= since]
+    of_job = defaultdict(list)
+    for recovery in recoveries:
+        of_job[recovery.job].append(recovery)
+    total = add_up(recoveries, baseline)
+    by_job = {job: add_up(of_job[job], baseline) for job in sorted(of_job)}
+    document = {**asdict(total), "recoveries": [asdict(recovery) for recovery in recoveries]}
+    context.answer("cluster-savings", document, lambda: _print(total, by_job))
