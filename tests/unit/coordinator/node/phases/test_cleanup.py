@@ -51,7 +51,7 @@ def test_harm_to_another_job_is_only_told(
 ) -> None:
     putting_right(monkeypatch, JobHarmedError(evidence=["pid 8 is in repair mode"]))
     recover_dead_operations(ROOT + 1)
-    assert f"pid {ROOT}, {left.name}" in caplog.text
+    assert f"pid {ROOT} failed in {left.name}" in caplog.text
     assert "pid 8" in caplog.text
     assert not left.exists()
 
