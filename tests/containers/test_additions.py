@@ -60,9 +60,9 @@ def test_a_job_needs_its_driver_and_the_volumes_that_it_uses(engine: Engine, pod
     assert "lacks a volume of the job" in refused.logs() and "for /run/out" in refused.logs()
     refused = run(3, used, unused, driver="590.44.01")
     assert refused.wait() == 3
-    assert "libnvidia-cfg.so.580.65.06: it does not exist; the runtime mounts it" in refused.logs()
+    assert "libnvidia-cfg.so.580.65.06: it does not exist; the runtime mounts this file" in refused.logs()
     again = run(4, used)
     (warning,) = (line for line in again.await_log("goes on from").splitlines() if "warning" in line)
-    assert f"nothing open in it [{folder}/out at /data]" in warning
+    assert f"nothing open in that volume [{folder}/out at /data]" in warning
     assert counts(again)
     assert "/data" in engine.ok("ps").err

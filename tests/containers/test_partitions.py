@@ -48,7 +48,7 @@ def test_the_older_copy_ends_when_its_node_is_heard_again(job):
     job.agents["n2"].start()
     job.lab.rejoin("n1")
     assert old.wait() == 137
-    assert "it went on on n2" in old.logs()
+    assert "the job was resumed on n2" in old.logs()
     eventually("ps says it", lambda: "two copies" in job.engine.run("ps", *job.on_node("n2")).err)
     assert counts(new), new.logs()
 

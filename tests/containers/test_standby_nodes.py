@@ -81,7 +81,7 @@ def test_a_container_that_has_waited_beside_the_job_needs_proof_of_death(pods):
     new = pods.agents["n2"].run(pods.podman, "one", COUNT)
     new.await_log("is already running")
     pods.lab.kill("n1", confirmed=False)
-    new.await_log("n1: this container has seen the job there")
+    new.await_log("n1: this container has seen the job on that node")
 
 
 @pytest.mark.slow  # it waits for silent nodes

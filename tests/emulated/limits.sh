@@ -80,7 +80,7 @@ job "--memory 92m --pids-limit 50 $WHOLE" big 48
 goes_on
 counted memory.oom.group 1
 cw 0 take big --plan
-said "of pages, stored to stay within a limit"
+said "of pages, stored in the pause to stay within"
 more=$(sed -n 's/.*raise that limit by at least \([0-9]*\) MiB.*/\1/p' said)
 cw 0 take big
 said "the pause is longer"

@@ -25,4 +25,4 @@ def test_containers_with_limits(files: Files, tmp_path: Path) -> None:
         files=files("x86_64") | {"/image/writer": tmp_path / "writer"},
     )
     assert "nsdelegate" in printed
-    assert "no shadow could be made" not in printed
+    assert "could not be forked for copy-on-write" not in printed

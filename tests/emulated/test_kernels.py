@@ -40,7 +40,7 @@ def test_run_take_kill_restore(name: str, files: Files, tmp_path: Path) -> None:
         packages=["util-linux"],
         files=files(kernel.arch),
     )
-    assert "no shadow could be made" not in printed
+    assert "could not be forked for copy-on-write" not in printed
     assert ("jobs that use restartable sequences" in printed) == old
     assert ("kernel has PAGEMAP_SCAN" in printed) == ("6.12" in name)
     assert ("criu would lose the SVE registers" in printed) == arm

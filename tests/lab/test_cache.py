@@ -48,7 +48,7 @@ def test_an_encrypted_snapshot_comes_from_the_next_source_that_has_it(
 
     with store_away(engine):
         report = roll_back(cluster, "n1", "n3")
-    assert report["snapshot"] == taken["snapshot"] and "store could not be asked" in report["notes"][0]
+    assert report["snapshot"] == taken["snapshot"] and "repository could not be" in report["notes"][0]
     assert read_from(report) == {"n1": {"cache"}, "n3": {"peers"}}
 
     for path in cache_of(cluster, "n1").glob("*/*/*_*"):

@@ -121,7 +121,7 @@ def test_stop_spares_all_trees_when_one_could_not_be_restored(cluster: Cluster, 
     done = engine.run("take", "train", "--stop", "--json")
     engine.end_others()
     assert (done.code, done.json["code"]) == (4, "not-ended")
-    assert f"{feed}: it grew" in done.json["evidence"][0]
+    assert f"{feed}: the file grew" in done.json["evidence"][0]
     cluster.wait_steps(3)
 
 

@@ -34,7 +34,7 @@ def test_a_labs_etcd_serves_the_machine_and_the_nodes_and_ends_with_it(
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
     store = open_store(Settings(state_dir=engine.state, cluster=lab.cluster_file))
     engine.ok("lab", "exec", "n1", "--", sys.executable, "-c", _WRITE)
-    assert re.search(r"ok +the cluster's store, etcd at .* 3 of 3 members answer", engine.run("doctor").out)
+    assert re.search(r"ok +the cluster store, etcd at .* 3 of 3 members answer", engine.run("doctor").out)
     lab.kill("n1")
     found = store.health()
     assert found.summary.startswith("3 of 3 members answer") and not found.warnings + found.failures
@@ -47,7 +47,7 @@ def test_a_labs_etcd_serves_the_machine_and_the_nodes_and_ends_with_it(
     lab.etcd.kill()
     lab.revive("n1")
     doctor = engine.run("doctor")
-    assert doctor.code == 21 and re.search(r"FAIL +the cluster's store.*\n +no member answers", doctor.out)
+    assert doctor.code == 21 and re.search(r"FAIL +the cluster store.*\n +no member answers", doctor.out)
     with pytest.raises(ClusterStoreUnreachableError):
         store.get("from.json")
     assert engine.ok("lab", "revive", "etcd").out == "etcd: up\n"

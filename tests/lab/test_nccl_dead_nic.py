@@ -36,7 +36,7 @@ def take_without_the_first_nic(job: NcclJob, lab: Lab, *, silent: bool) -> None:
     network.cut(lab.plan, lab.node("n1"), "eth0", silent=silent)
     job.trains()
     [note] = job.take()["notes"]
-    assert "meet over another" in note and "n2 does not reach n1" in note
+    assert "over another NIC" in note and "n2 does not reach n1" in note
 
 
 def test_ranks_meet_over_a_living_nic(job: NcclJob, lab: Lab) -> None:

@@ -79,7 +79,7 @@ def test_one_death_after_another(engine, make_lab, undisturbed):
     assert cluster.finish() == undisturbed
     engine.ok("wait", "train")
     cluster.lab.kill("n3")
-    assert "needs no recovery: it has finished" in engine.ok("recover", "train").out
+    assert "needs no recovery: the job has finished" in engine.ok("recover", "train").out
 
 
 def test_a_node_that_answers_is_replaced_if_it_is_called_broken(engine, make_lab, undisturbed):

@@ -98,7 +98,7 @@ def test_the_slower_of_two_machines_leaves_the_job_alone(engine, make_lab):
         slower.send_signal(signal.SIGCONT)
         report = json.loads(slower.communicate()[0])
     assert (report.get("recovered"), has_tree(cluster, "n1"), has_tree(cluster, "n3")) == (False, True, True)
-    assert "another machine has restored it as incarnation 1 on n1, n3" in " ".join(report["notes"])
+    assert "machine has restored the job as incarnation 1 on n1, n3" in " ".join(report["notes"])
 
 
 def test_a_failed_recovery_is_still_due_when_the_cut_heals(engine, make_lab):

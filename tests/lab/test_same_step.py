@@ -135,7 +135,7 @@ def test_without_room_for_the_rescue_it_is_a_rollback(engine, make_lab):
         if name == "python":
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
     cluster.lab.kill("n2")
-    assert "the state folder can't take" in recover(cluster)["same_step"]["reason"]
+    assert "the state directory has no room" in recover(cluster)["same_step"]["reason"]
     assert not rescued(cluster, "*")
     cluster.wait_steps(5)
 

@@ -112,6 +112,6 @@ def test_a_job_whose_witnesses_die_is_told_so_and_gets_others(engine: Engine, ma
         job.lab.kill(node)
     job.wait_lost("n6", 0)
     notes = engine.ok("recover", "train", "--json").json["notes"]
-    assert any("its lease was not renewed" in note and ", ".join(dead) in note for note in notes), notes
+    assert any("lease was not renewed" in note and ", ".join(dead) in note for note in notes), notes
     record = job.record
     assert (record["lease"], len(record["witnesses"])) == (12, 3) and not set(dead) & set(record["witnesses"])

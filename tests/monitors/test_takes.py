@@ -110,13 +110,13 @@ def test_files_that_stay_open_refuse_the_take_before_the_driver_is_used(job: Mon
     done = job.engine.run("take", NAME, "--gpu", "--json")
     assert (done.code, done.json["code"]) == (ExitCode.REFUSED, "monitor-keeps-gpu")
     # The launcher leaks too. A process that is in a call when the take gives up is not named.
-    assert ") keeps them: they are still open after nvmlShutdown" in done.out
+    assert ") keeps them: the device files are still open after nvmlShutdown" in done.out
     job.goes_on()
 
 
 @pytest.mark.parametrize(
     ("gpu", "variables", "said"),
-    [(False, {}, "start the job with `run --gpu`"), (True, {"CWSNAP_NVML_DIRECT": "1"}, "our library sees")],
+    [(False, {}, "start the job with `run --gpu`"), (True, {"CWSNAP_NVML_DIRECT": "1"}, "so intercepts")],
     ids=["no-library", "setting"],
 )
 def test_a_monitor_out_of_reach_is_a_finding(

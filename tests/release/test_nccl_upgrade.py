@@ -42,7 +42,7 @@ def job(before: Command, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Ite
 def test_one_that_would_lose_its_plugin_is_refused(job: NcclJob) -> None:
     job.use_plugin()
     job.start("dp", 1)
-    job.take_fails(3, "forgets its net plugin")
+    job.take_fails(3, "unloads its net plugin")
     job.trains()
 
 

@@ -126,7 +126,7 @@ def failures(done: Done) -> list[str]:
 def test_criu_never_runs_in_another_root_folder(engine: Engine) -> None:
     with pytest.raises(PreflightRefusedError) as refused:
         hold_host_namespaces(sleeper(engine, with_own_root(engine)))
-    assert "it has another root folder" in refused.value.evidence[0]
+    assert "the process has another root folder" in refused.value.evidence[0]
 
 
 @pytest.mark.parametrize("place", ["system", "criu", "plugin"])
@@ -135,7 +135,7 @@ def test_criu_never_runs_among_other_programs(engine: Engine, place: str) -> Non
     script = f"mount --bind /bin/false '{covered}'; sleep 600; :"
     with pytest.raises(PreflightRefusedError) as refused:
         hold_host_namespaces(sleeper(engine, ["unshare", "--mount"], script))
-    assert f"{covered.name} is not ours" in refused.value.evidence[0]
+    assert f"{covered.name} than cw-snapshot does" in refused.value.evidence[0]
 
 
 def test_mounts_that_a_user_may_change_are_not_entered(engine: Engine) -> None:

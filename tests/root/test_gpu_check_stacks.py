@@ -284,5 +284,5 @@ def test_an_import_that_is_not_seen_and_a_driver_that_hangs(
     (tmp_path / "native/libcwnccl.so").unlink()
     monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path / "native"))
     why = failed("checkpoint -1 hang", "--only=shared", "--limit=30")
-    assert "has not seen the import" in why["shared memory: a take is refused"]
-    assert why[LIVE_IMPORT] == "not within 30 s (--limit)"
+    assert "has not noticed the import" in why["shared memory: a take is refused"]
+    assert why[LIVE_IMPORT] == "the step did not finish within 30 s (--limit)"

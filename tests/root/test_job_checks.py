@@ -44,7 +44,7 @@ def test_an_obstacle_is_told_and_withdrawn(engine: Engine, tmp_path: Path) -> No
     assert eventually("it is shown", lambda: shown(engine, "odd")) == ["traced"]
     (line,) = eventually("it is logged", lambda: told(engine.log("odd")))
     assert line.startswith(f"cw-snapshot: warning: job odd {TRACED} [pid ")
-    assert "(<b>?[31m)" in line and line.endswith("; fix: detach it before the take")
+    assert "(<b>?[31m)" in line and line.endswith("; fix: detach the debugger or tracer before the take")
     assert line.removeprefix("cw-snapshot: ") in engine.ok("ps").err
     (listed,) = engine.ok("ps", "--json").json["jobs"]
     assert [(one["code"], one["severity"]) for one in listed["running_findings"]] == [("traced", "refusal")]

@@ -158,7 +158,7 @@ def test_a_file_that_its_process_could_not_open_again_is_named_by_the_take(engin
     )
     eventually("it is ready", lambda: engine.log("job"))
     done = engine.run("take", "job", "--stop")
-    assert "/io: its process has stopped being dumpable" in done.err, done.err
+    assert "/io: the process that the file describes has stopped being dumpable" in done.err, done.err
     assert "/stat" not in done.err and "/maps" not in done.err
     if "thread" in path:
         assert engine.running() == ["job"]

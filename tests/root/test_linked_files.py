@@ -95,7 +95,9 @@ def test_what_is_written_needs_a_name_near_and_the_advice_gives_it_one(engine: E
     kept = files_job(engine, other, "--write")
     done = engine.run("take", "files", "--json")
     assert done.code == 3
-    (advice,) = re.findall(r"fix: give it a name there: (ln .*)", "\n".join(done.json["evidence"]))
+    (advice,) = re.findall(
+        r"fix: give the file a name in its old folder: (ln .*)", "\n".join(done.json["evidence"])
+    )
     assert engine.run("take", "files", "--force", "--json").code == 4, "and the job runs on"
     engine.wait_lines("files", 3)
     subprocess.run(["bash", "-c", advice], check=True)

@@ -87,7 +87,7 @@ def test_shadows_are_dropped_before_memory_runs_out(
     assert str(group) in finding["evidence"]
     slowly = engine.folder / "slowly"
     slowly.touch()  # who watches needs time on a busy machine
-    with pytest.raises(SnapshotLostError, match="ran short") as caught:
+    with pytest.raises(SnapshotLostError, match="close to its memory limit") as caught:
         take_here(engine, "writer")
     slowly.unlink()
     assert caught.value.exit_code == 5

@@ -51,7 +51,7 @@ def test_a_job_that_would_lose_its_plugin_is_refused(job: NcclJob) -> None:
     job.use_plugin(stays=False)
     job.engine.environment["NCCL_NET_PLUGIN_REF_COUNT"] = "0"
     job.start("dp", 1)
-    job.take_fails(3, "forgets its net plugin", "NCCL_NET_PLUGIN_REF_COUNT=1")
+    job.take_fails(3, "unloads its net plugin", "NCCL_NET_PLUGIN_REF_COUNT=1")
     job.trains()
 
 

@@ -110,7 +110,7 @@ def test_a_half_read_folder_goes_on_only_in_the_same_order(engine: Engine, lasti
         refused = engine.run("restore", "latest:job")
         assert (
             refused.code == 3
-            and f"whose order differs here; it repeats some entries and skips others [{samples}]"
+            and f"whose order differs here; the job repeats some entries and skips others [{samples}]"
             in refused.err
         )
         assert "whose order differs" in engine.ok("restore", "latest:job", "--plan", "--files", "keep").out

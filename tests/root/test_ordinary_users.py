@@ -110,7 +110,7 @@ def test_a_user_namespace_is_refused_even_with_force(engine: Engine) -> None:
     pid = sleeper(engine, *AS_USER, "unshare", "--map-root-user")
     done = engine.run("take", "--pid", str(pid), "--force")
     assert done.code == 3, done.err
-    assert f"pid {pid}: it is in another user namespace, made by uid {NOBODY}" in done.err
+    assert f"pid {pid}: the process is in another user namespace, made by uid {NOBODY}" in done.err
 
 
 @contextmanager

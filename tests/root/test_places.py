@@ -86,7 +86,7 @@ def test_what_the_job_has_made_is_made_again(engine: Engine, top: Path) -> None:
         other.listen()
         refused = engine.run("restore", "latest:home", "--json")
     assert refused.code == 3
-    assert any("listens there" in line for line in refused.json["evidence"])
+    assert any("listener has uid" in line for line in refused.json["evidence"])
 
 
 def test_a_folder_of_others_is_not_made_up(engine: Engine, top: Path) -> None:

@@ -153,7 +153,7 @@ def test_a_job_goes_on_where_it_was_or_starts(engine: Engine) -> None:
         stderr=subprocess.PIPE,
     )
     assert saving.stderr is not None
-    assert b"of the grace of 60 s" in saving.stderr.readline()
+    assert b"of the notice period of 60 s" in saving.stderr.readline()
     engine.wait_lines("counter", 3)
     assert engine.run(*words, *command).code == 3, "it runs"
     saving.send_signal(signal.SIGUSR1)
@@ -161,7 +161,7 @@ def test_a_job_goes_on_where_it_was_or_starts(engine: Engine) -> None:
     assert saving.returncode == 75, told
     assert json.loads(out)["why"] == "there is no good snapshot"
     done = engine.ok(*words, "--detach", *command, "another")
-    assert "for a start from the beginning" in done.err
+    assert "a changed command applies only" in done.err
     again = done.json
     assert [again["snapshot"]] == snapshots(engine)
     assert again["command"] == command[1:]

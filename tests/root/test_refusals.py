@@ -79,7 +79,7 @@ def test_a_session_from_outside_is_refused(engine: Engine) -> None:
     (pid,) = procfs.children(outer.pid)
     done = engine.run("take", "--pid", str(pid), "--json")
     assert done.code == 3, done.err
-    assert "the leader of its session is outside of its pid namespace" in "\n".join(done.json["evidence"])
+    assert "session is outside of the job's pid namespace" in "\n".join(done.json["evidence"])
     lines = log.read_text().count("\n")
     eventually("it goes on", lambda: log.read_text().count("\n") > lines)
 

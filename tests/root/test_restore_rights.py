@@ -131,7 +131,7 @@ def test_a_link_made_at_the_last_moment(engine: Engine, home: Path, monkeypatch:
             repository,
             NoProgress(),
         )
-    assert f"it led to {home.parent}/vault/log" in caught.value.evidence[0]
+    assert f"the path led to {home.parent}/vault/log" in caught.value.evidence[0]
     assert engine.log("job") == before, "the job never ran"
     engine.assert_clean()
 

@@ -176,6 +176,6 @@ def test_stop_spares_a_job_whose_snapshot_would_be_refused(engine: Engine, lasti
     done = engine.run("take", "job", "--stop", "--force", "--json")
     engine.end_others()
     assert (done.code, done.json["code"]) == (4, "not-ended")
-    assert f"{feed}: it grew" in "\n".join(done.json["evidence"])
+    assert f"{feed}: the file grew" in "\n".join(done.json["evidence"])
     engine.wait_lines("job", 3)
     engine.assert_clean()

@@ -192,7 +192,7 @@ def test_output_of_a_process_that_others_had_started(engine: Engine) -> None:
     job.wait()
     before = len(whole_lines(output.read_text()))
     done = engine.ok("restore", "latest:loose")
-    assert "goes where it went before" in done.err
+    assert "goes to the same place as before" in done.err
     eventually("it goes on", lambda: len(whole_lines(output.read_text())) > before + 5)
     assert engine.log("loose") == []
 

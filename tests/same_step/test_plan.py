@@ -47,7 +47,7 @@ def test_a_survivor_that_is_a_step_behind_is_a_donor_if_it_can_finish_it(at_gate
 @pytest.mark.parametrize(
     ("survivor", "reason"),
     [
-        (report(0, 2, 3), "the journal of rank 1 has died"),
+        (report(0, 2, 3), "the journal of rank 1 was lost"),
         (report(0, 1, 2, shards=lambda of: [of]), "no survivor has a replica of parameter 0 of rank 1"),
         (report(0, 1, 2, stops=[(20, "it saves")]), "step 20 can't be skipped: it saves"),
         (report(0, 1, 2, unusable="it hangs"), "rank 0: it hangs"),

@@ -125,7 +125,7 @@ CALL, STEP = "logits = model(batch)", "scaler.step(optimizer)"
         ("by-parameter", "backward changes __main__.sums", "sums[parameter].add_"),
         ("step-hook", "the optimizer's step changes a model's buffers", STEP),
         ("renorm", "forward changes the weights", CALL),
-        ("unpicklable", "the result of forward can't be journaled", CALL),
+        ("unpicklable", "the result of forward can't be recorded", CALL),
         ("late-gradient", "a gradient after the optimizer's step", "weight.grad.norm()"),
         ("replace-data", "replaces the `.data` of a parameter", STEP),
         ("noise", "changes the weights outside the optimizer's step", "weight.add_(torch.randn"),
@@ -233,7 +233,7 @@ def test_a_healthy_job_ends_as_without_the_hook(trial, habit, reason):
 BLIND = {
     "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:20",
     "error_feedback_compression": "DDP has a communication hook with a state",
-    "free_adversarial_training": r"the gradient of a tensor that is no parameter.*training\.py:25",
+    "free_adversarial_training": r"the gradient of a tensor that is not a parameter.*training\.py:25",
     "numpy_manifold_mixup": r"forward changes __main__\.rng.*mixup\.py:19",
     "numpy_weight_travel": r"the optimizer's step changes __main__\.view.*travel\.py:28",
     "stateful_recurrence": r"forward changes StatefulForecaster\.hidden.*recurrence\.py:20",

@@ -79,7 +79,7 @@ def warnings_in(printed: str) -> list[str]:
     lines = re.findall(r"^\s*warning\b.*", printed, re.IGNORECASE | re.MULTILINE)
     # A checkout below /tmp is rightly warned of, since jobs map its libraries.
     checkout = f"lacks files in /tmp.*{re.escape(str(Path(__file__).parents[2]))}"
-    return [line for line in lines if not re.search(f"memory limit|fit into the store|{checkout}", line)]
+    return [line for line in lines if not re.search(f"memory limit|fit into the repository|{checkout}", line)]
 
 
 class Engine:

@@ -207,7 +207,7 @@ def case_a_torch_whose_save_cannot_be_followed_stores_nothing():
     unknown = {"attribute": "background_save", "return_value": None}
     with mock.patch.object(_saves, **unknown), mock.patch.object(_checkpoints, **unknown):
         assert save({"w": torch.ones(2)}).exception()
-    with refused("save-failed", "in a way that we can't follow"):
+    with refused("save-failed", "cw-snapshot does not support"):
         Writer(REPOSITORY, NAME).wait()
     assert labels() == []
 

@@ -102,7 +102,8 @@ class ProbeReadAnswer(TypedDict):
 
     Of that flow: `id`; `epoch`, new when the prober starts; `sent` since then; `age`, the milliseconds for
     which its route is known, or -1 if it has none; that route's `revision`; `nic`, `peer`, `varying`, and
-    `recent`, the number sent in the time counted.
+    `recent`, the number sent in the time counted. `assumed` is 1 while only other flows of the NIC have
+    answered for its first hop; older agents omit that column.
 
     Of the opposite flow: `their_epoch`; `highest`, the last number that has arrived; `hops`, or -1 if none
     has; and in the time counted `expected`, `lost`, `lost_full`, `timed` and `late`.

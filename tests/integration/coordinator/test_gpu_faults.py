@@ -348,7 +348,7 @@ def test_a_rescue_that_is_not_needed(node: GpuNodes) -> None:
     root = procfs.read_stat(node.pids[0]).ppid
     done = documented_rescue(root)
     assert done.returncode == ExitCode.REFUSED
-    assert f"pid {node.pids[0]} is held by pid {hold._process.pid}" in done.stderr
+    assert f"pid {node.pids[0]} is traced by pid {hold._process.pid}" in done.stderr
     hold.end(done=False)
     node.trains_on(range(RANKS))
 

@@ -118,7 +118,7 @@ def test_a_failure_of_tls_is_told_from_silence(site: Site) -> None:
             ("misnamed", NodeCertificateError, "another node's"),
             ("foreign", NodeCertificateError, "authority that this machine does not trust"),
             ("expired", NodeCertificateError, "has expired"),
-            ("distrusting", NodeCertificateError, "hangs up on this machine's certificate"),
+            ("distrusting", NodeCertificateError, "on seeing this machine's certificate"),
             ("down", NodeUnreachableError, "does not answer: .*refused"),
         ):
             with pytest.raises(NodeUnreachableError, match=why) as raised:
