@@ -1,8 +1,10 @@
-# examples/gpu-values.yaml is a whole installation for GPUs from a private registry.
+# docs/guides/kubernetes-cluster.md has the commands. examples/gpu-values.yaml is for EKS with an IAM role, and
+# examples/gke-values.yaml is for GKE.
 
-# REGISTRY/cw-snapshot:VERSION
+# REGISTRY/cw-snapshot:VERSION. There is no public image, so the chart warns if you keep this default.
 image: localhost/cw-snapshot
 # CW_SNAPSHOT_* of docs/reference/settings.md, such as CW_SNAPSHOT_REPOSITORY. A change replaces the agents' pods.
+# The chart refuses a CW_SNAPSHOT_* name that is not in settings.txt. Other variables, such as AWS_REGION, are passed on.
 settings: {}
 # The text of the policy file (--set-file policy=FILE). Default: base/policy.yaml, or with `gpu`, gpu/policy.yaml.
 policy: ""
@@ -11,8 +13,18 @@ nodeSelector: {}
 # No pod takes a node's silence for its death, as if each had `cw-standby --require-proof`.
 requireDeathProof: false
 
+# The metrics on port 9465 name every tenant's jobs and need no login, so a NetworkPolicy blocks other namespaces.
+# Who may read the metrics, as in a NetworkPolicy's `from`:
+# [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+metricsFrom: []
+# A PodMonitor for the Prometheus Operator, whose CRDs must be installed. The scrape job is named cw-snapshot.
+podMonitor: false
+# The labels by which your Prometheus selects PodMonitors, such as {release: kube-prometheus-stack}.
+podMonitorLabels: {}
+
 # The kustomize components of these names.
 # The driver's libraries, all GPUs, and `gpu: true` in the default policy. Your own policy needs that line too.
+# It can't be combined with leastPrivilege. `nvidia-smi -L` in an agent's pod must list all GPUs of the node.
 gpu: false
 # The rights to migrate pods and to write Events.
 healing: false
@@ -45,5 +57,6 @@ updateStrategy: {}
 # Replaces their requests. Set no limits: a throttled or killed take keeps its job paused.
 resources: {}
 extraEnv: []
+# Such as the shared folder of a repository that is not in S3.
 extraVolumes: []
 extraVolumeMounts: []

@@ -93,11 +93,59 @@ def test_a_value_of_the_wrong_type_is_refused(value: str) -> None:
         (r"--set=podLabels.app\.kubernetes\.io/name=mine", "find each other"),
         ("--set=extraVolumes[0].name=state", 'already has a volume "state"'),
         ("--set=extraVolumeMounts[0].name=data", 'no volume "data"'),
+        ("--set=image=", '"image" is empty'),
+        ("--set=settings.CW_SNAPSHOT_REPOSITRY=/r", 'no setting "CW_SNAPSHOT_REPOSITRY"'),
+        ("--set=policy=nonsense", "must be the text of a policy file"),
+        ("--set=policy=policies: []", "must be the text of a policy file"),
+        ("--set=policy.version=1", "must be the text of a policy file"),
+        ("--set-string=podMonitor=false", '"podMonitor" must be a bool'),
+        ("--set=metricsFrom={monitoring}", "must be a map of namespaceSelector"),
+        ("--set=metricsFrom[0].namespace=monitoring", "must be a map of namespaceSelector"),
     ],
 )
 def test_values_that_cannot_work_are_refused(values: str, told: str) -> None:
     with pytest.raises(AssertionError, match=told):
         rendered(values)
+
+
+@pytest.mark.parametrize(
+    ("values", "told"),
+    [
+        ("healing=true", '"image" is not set'),
+        ("image=cw:1,settings.repository=/r", "Did you mean CW_SNAPSHOT_REPOSITORY?"),
+        ("image=cw:1,settings.CWSNAP_MAX_PAUSE=9s", "Did you mean CW_SNAPSHOT_MAX_PAUSE?"),
+        ("image=cw:1,podMonitor=true", "blocks Prometheus"),
+        ("image=cw:1,settings.AWS_REGION=r,settings.CW_SNAPSHOT_THREADS=8", None),
+    ],
+)
+def test_values_that_may_work_get_a_warning(values: str, told: str | None) -> None:
+    template = run("helm", "template", CHART, "--set", values)
+    notes = run("helm", "install", "cw", CHART, "--dry-run=client", "--set", values).partition("NOTES:")[2]
+    for text in (template, notes):
+        warnings = [told in line for line in text.splitlines() if "WARNING" in line]
+        assert warnings == ([True] if told else [])
+
+
+def test_prometheus_can_be_let_in_and_finds_the_metrics() -> None:
+    peers = [{"namespaceSelector": {"matchLabels": {"team": "monitoring"}}}]
+    found = rendered(
+        f"--set-json=metricsFrom={json.dumps(peers)}", "--set=podMonitor=true,podMonitorLabels.release=1"
+    )
+    plain = rendered()
+    assert {key: found[key] for key in plain} == plain
+    policy, monitor = (found[key] for key in sorted(found.keys() - plain.keys()))
+    pod = agents_pod(found)
+    ports = {p["name"]: p["containerPort"] for one in pod["spec"]["containers"] for p in one.get("ports", ())}
+    assert policy["spec"] == {
+        "podSelector": {"matchLabels": pod["metadata"]["labels"]},
+        "ingress": [{"from": peers, "ports": [{"protocol": "TCP", "port": ports["metrics"]}]}],
+    }
+    assert (monitor["kind"], monitor["metadata"]["labels"]) == ("PodMonitor", {"release": "1"})
+    assert monitor["spec"]["selector"] == policy["spec"]["podSelector"]
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    assert endpoint["port"] == "metrics"
+    (job,) = (rule["replacement"] for rule in endpoint["relabelings"] if rule["targetLabel"] == "job")
+    assert f'up{{job="{job}"}}' in (CHART.parent / "prometheus-alerts.yaml").read_text()
 
 
 def test_one_file_installs_agents_for_gpus_from_a_private_registry() -> None:
@@ -128,8 +176,8 @@ def test_another_role_replaces_the_pods() -> None:
 
 
 def test_gpu_keeps_the_users_policy_and_runtime_class() -> None:
-    found = rendered("--set=gpu=true,policy=mine,runtimeClassName=nvidia-cdi")
-    assert found["ConfigMap", "cw-snapshot", "policy"]["data"] == {"policy.yaml": "mine"}
+    found = rendered("--set=gpu=true,policy=version: 1,runtimeClassName=nvidia-cdi")
+    assert found["ConfigMap", "cw-snapshot", "policy"]["data"] == {"policy.yaml": "version: 1"}
     assert agents_pod(found)["spec"]["runtimeClassName"] == "nvidia-cdi"
 
 

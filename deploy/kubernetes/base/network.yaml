@@ -8,6 +8,7 @@ spec:
   ports: [{name: agent, port: 7431}]
 ---
 # Metrics name every tenant's jobs and need no login: add a policy that admits your Prometheus to port 9465.
+# With Helm, the value `metricsFrom` adds that policy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: agents, namespace: cw-snapshot}

@@ -1,5 +1,5 @@
-# Helm values: agents on the nodes of NVIDIA's GPU Operator, from a private registry. docs/guides/kubernetes.md has
-# the commands.
+# Helm values: agents on the nodes of NVIDIA's GPU Operator, from a private registry.
+# docs/guides/kubernetes-cluster.md has the commands.
 image: registry.example.com/cw-snapshot:0.2.0
 imagePullSecrets: [{name: registry}]
 gpu: true

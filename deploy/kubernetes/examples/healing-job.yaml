@@ -1,5 +1,5 @@
 # A job of two pods that Kubernetes replaces one at a time. A pod's ranks can migrate to a new pod, and after
-# a node's death the other pod is rolled back where it is. docs/guides/kubernetes.md has the policy.
+# a node's death the other pod is rolled back where it is. docs/guides/kubernetes-cluster.md runs it.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: gemma, namespace: training}
@@ -13,7 +13,7 @@ spec:
     rules:
       # 75: saved, start me again.
       - {action: Ignore, onExitCodes: {containerName: train, operator: In, values: [75]}}
-      - {action: Ignore, onPodConditions: [{type: DisruptionTarget}]}
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
   template:
     spec:
       restartPolicy: Never

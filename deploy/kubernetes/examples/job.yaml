@@ -10,7 +10,7 @@ spec:
     rules:
       # 75: saved, start me again.
       - {action: Ignore, onExitCodes: {containerName: train, operator: In, values: [75]}}
-      - {action: Ignore, onPodConditions: [{type: DisruptionTarget}]}
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
   template:
     spec:
       restartPolicy: Never

@@ -7,7 +7,8 @@
     "imagePullSecrets" "list" "imagePullPolicy" "string"
     "serviceAccount" "map" "podAnnotations" "map" "podLabels" "map" "tolerations" "list" "affinity" "map"
     "priorityClassName" "string" "updateStrategy" "map" "resources" "map"
-    "extraEnv" "list" "extraVolumes" "list" "extraVolumeMounts" "list" }}
+    "extraEnv" "list" "extraVolumes" "list" "extraVolumeMounts" "list"
+    "podMonitor" "bool" "podMonitorLabels" "map" "metricsFrom" "list" }}
   {{- $known := concat (keys $required $optional) (list "settings" "policy" "nodeSelector" "hostFolder" "global") }}
   {{- range $name, $_ := . }}
     {{- if not (has $name $known) }}
@@ -40,5 +41,49 @@
 
   {{- if and .gpu .leastPrivilege }}
     {{- fail "gpu needs the privileged agent, which may open the GPUs of other pods; set leastPrivilege=false" }}
+  {{- end }}
+  {{- if not (trim .image) }}
+    {{- fail "the value \"image\" is empty; set image=REGISTRY/cw-snapshot:VERSION" }}
+  {{- end }}
+
+  {{- /* To Kubernetes, an entry with a misspelt key is an empty entry. */}}
+  {{- range .metricsFrom }}
+    {{- if not (and (kindIs "map" .) . (not (omit . "namespaceSelector" "podSelector" "ipBlock"))) }}
+      {{- fail (printf "each entry of \"metricsFrom\" must be a map of namespaceSelector, podSelector or ipBlock; not %s" (toJson .)) }}
+    {{- end }}
+  {{- end }}
+
+  {{- /* The policy runner checks the rest when it starts. */}}
+  {{- with .policy }}
+    {{- if not (and (kindIs "string" .) (hasKey (fromYaml (toString .) | default dict) "version")) }}
+      {{- fail (printf "the value \"policy\" must be the text of a policy file, which is YAML with `version: 1`; not %s. To read a file, use --set-file policy=FILE" (toJson . | abbrev 60)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* Refuses a CW_SNAPSHOT_* variable that the agents would ignore. settings.txt lists the variables that they read. */}}
+{{- define "check-settings" }}
+  {{- $known := .Files.Get "settings.txt" | trim | splitList "\n" }}
+  {{- range $name, $_ := .Values.settings }}
+    {{- if and (hasPrefix "CW_SNAPSHOT_" $name) (not (has $name $known)) }}
+      {{- fail (printf "there is no setting %q; the chart's settings.txt lists the settings. To pass the variable anyway, put it into extraEnv" $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* One line for each value that is probably a mistake, but can work. */}}
+{{- define "warnings" }}
+  {{- if eq .Values.image "localhost/cw-snapshot" }}
+WARNING: the value "image" is not set, and there is no public image. Set image=REGISTRY/cw-snapshot:VERSION.
+  {{- end }}
+  {{- $known := .Files.Get "settings.txt" | trim | splitList "\n" }}
+  {{- range $name, $_ := .Values.settings }}
+    {{- $meant := regexReplaceAll "^CW_?SNAP[A-Z]*_" ($name | snakecase | upper | replace "-" "_") "" | print "CW_SNAPSHOT_" }}
+    {{- if and (ne $name $meant) (has $meant $known) }}
+WARNING: cw-snapshot does not read the variable {{ quote $name }} in "settings". Did you mean {{ $meant }}?
+    {{- end }}
+  {{- end }}
+  {{- if and .Values.podMonitor (not .Values.metricsFrom) }}
+WARNING: the agents' NetworkPolicy blocks Prometheus. Set "metricsFrom", unless a NetworkPolicy of yours opens port 9465.
   {{- end }}
 {{- end }}

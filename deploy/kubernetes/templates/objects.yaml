@@ -1,4 +1,5 @@
 {{- include "check-values" .Values }}
+{{- include "check-settings" . }}
 {{- $base := .Files.Get "base/kustomization.yaml" | fromYaml }}
 {{- $gpu := .Files.Get "gpu/kustomization.yaml" | fromYaml }}
 {{- $account_annotations := dict }}
@@ -81,4 +82,6 @@ data: {policy.yaml: {{ .Values.policy | default (.Files.Get $policy_file) | toJs
 {{- end }}
 {{- include "pass-through" (dict "agent" $agent "values" .Values) }}
 ---
+{{- /* `helm template` does not print NOTES.txt. */}}
+{{- include "warnings" . | replace "\nWARNING" "\n# WARNING" }}
 {{ toYaml $agent }}

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import yaml
+
+from cw_snapshot.coordinator.config.settings import Settings
 
 DEPLOY = Path(__file__).parents[5] / "deploy/kubernetes"
 
@@ -61,3 +65,17 @@ def test_the_policy_for_gpus_differs_only_in_that() -> None:
     for policy in plain["policies"]:
         policy["gpu"] = True
     assert yaml.safe_load((DEPLOY / "gpu/policy.yaml").read_text()) == plain
+
+
+def test_the_chart_knows_every_setting() -> None:
+    page = (DEPLOY.parents[1] / "docs/reference/settings.md").read_text()
+    read = {f"CW_SNAPSHOT_{setting.name.upper()}" for setting in fields(Settings)}
+    documented = set(re.findall(r"CW_SNAPSHOT_[A-Z_]+", page))
+    assert (read | documented) - set((DEPLOY / "settings.txt").read_text().split()) == set()
+
+
+def test_pod_conditions_have_the_status_that_strict_validation_demands() -> None:
+    examples = "".join(file.read_text() for file in DEPLOY.glob("examples/*.yaml"))
+    rules = [yaml.safe_load(found) for found in re.findall(r"onPodConditions: (\[.*\])", examples)]
+    assert len(rules) == examples.count("onPodConditions") > 0
+    assert {condition.get("status") for rule in rules for condition in rule} == {"True"}
