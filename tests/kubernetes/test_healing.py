@@ -38,8 +38,7 @@ RIGHTS = DEPLOY / "healing/rbac.yaml"
 @pytest.fixture(scope="module", autouse=True)
 def healing(cluster: Kubernetes) -> Iterator[None]:
     deploy(cluster, "healing")
-    gpus = json.dumps({"status": {"capacity": {"nvidia.com/gpu": "8"}}})  # only a number for the scheduler
-    cluster.kubectl("patch", "node", *NODES, "--subresource=status", "--type=merge", "-p", gpus)
+    cluster.offer_gpus()
     yield
     cluster.kubectl("delete", "-f", RIGHTS)
 
@@ -247,9 +246,7 @@ def test_the_survivor_of_a_dead_node_is_rolled_back_in_its_pod(
     dead, taint = job.nodes[0], f"{OUT_OF_SERVICE}=nodeshutdown:NoExecute"
     try:
         with cluster.powered_off(dead):
-            # The node controller would say so too, but it is told to be patient with this slow machine.
-            silent = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})
-            cluster.kubectl("patch", "node", dead, "--subresource=status", "-p", silent)
+            cluster.mark_silent(dead)
             cluster.kubectl("taint", "node", dead, taint)
             (survivor,) = until("the survivor is rolled back", lambda: job.events("RolledBack"))
             assert survivor == name_of(job.first[1])

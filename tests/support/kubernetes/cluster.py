@@ -26,7 +26,7 @@ T = TypeVar("T")
 PROGRAMS = Path(sys.prefix) / "kubernetes/bin"
 NODES = ("n1", "n2", "n3")
 PAUSE = "localhost/pause:test"
-_API = "10.93.0.1"
+API_ADDRESS = "10.93.0.1"
 _CONTAINERD = """
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
@@ -67,9 +67,13 @@ class Kubernetes:
         path = f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin"
         self.environment = {"PATH": path, "HOME": str(folder), "KUBECONFIG": str(folder / "kubeconfig")}
 
+    @property
+    def enter(self) -> list[str]:
+        """The words that run a command in the network of the control plane."""
+        return ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
+
     def run(self, *words: object, given: str = "") -> subprocess.CompletedProcess[str]:
-        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
-        command = [*enter, "kubectl", *map(str, words)]
+        command = [*self.enter, "kubectl", *map(str, words)]
         return subprocess.run(
             command, input=given, env=self.environment, capture_output=True, text=True, check=False
         )
@@ -87,8 +91,7 @@ class Kubernetes:
 
     def _on_switch(self, command: str) -> bytes:
         """Run a command in the network that has a port named after each node."""
-        enter = ["nsenter", "--net", "--target", (self.folder / "pid").read_text()]
-        return subprocess.check_output([*enter, *command.split()], env=self.environment)
+        return subprocess.check_output([*self.enter, *command.split()], env=self.environment)
 
     def link(self, node: str, state: str) -> None:
         """Set a node's only link `up` or `down`."""
@@ -119,6 +122,16 @@ class Kubernetes:
             yield
         finally:
             (self.folder / node / "power-on").touch()
+
+    def mark_silent(self, node: str) -> None:
+        """The node controller would say so too, but it is told to be patient with this slow machine."""
+        silent = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})
+        self.kubectl("patch", "node", node, "--subresource=status", "-p", silent)
+
+    def offer_gpus(self) -> None:
+        """Give each node 8 GPUs, which are only a number for the scheduler."""
+        gpus = json.dumps({"status": {"capacity": {"nvidia.com/gpu": "8"}}})
+        self.kubectl("patch", "node", *NODES, "--subresource=status", "--type=merge", "-p", gpus)
 
     @contextmanager
     def api_server_away(self) -> Iterator[None]:
@@ -168,10 +181,10 @@ def _removed(cgroups: list[Path]) -> bool:
 
 
 def _configure(folder: Path) -> None:
-    certificates.write_certificates("kubernetes", {"api": _API}, folder / "pki")
+    certificates.write_certificates("kubernetes", {"api": API_ADDRESS}, folder / "pki")
     token = secrets.token_hex()
     (folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
-    server = {"server": f"https://{_API}", "certificate-authority": "pki/ca.pem"}
+    server = {"server": f"https://{API_ADDRESS}", "certificate-authority": "pki/ca.pem"}
     config = {
         "clusters": [{"name": "test", "cluster": server}],
         "users": [{"name": "admin", "user": {"token": token}}],
@@ -197,7 +210,7 @@ def running(folder: Path) -> Iterator[Kubernetes]:
     _configure(folder)
     cluster, cgroups = Kubernetes(folder), []
     for node in NODES:
-        own = [parent / f"cws-kubernetes-{os.getpid()}-{node}" for parent in _own_cgroups()]
+        own = [parent / f"cws-{folder.name}-{os.getpid()}-{node}" for parent in _own_cgroups()]
         for path in own:
             _make_cgroup(path)
         (folder / node / "cgroups").write_text("".join(f"{path}\n" for path in own))

@@ -4,7 +4,8 @@
 set -euo pipefail
 mount -t tmpfs -o mode=755 run /run
 ip link set lo up
-ip link add switch type bridge
+# Without an address of its own, the bridge would lose n1's when n1 is powered off.
+ip link add switch address 02:00:00:00:00:fe type bridge
 ip address add 10.91.0.254/24 dev switch
 ip link set switch up
 

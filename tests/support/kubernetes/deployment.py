@@ -1,5 +1,5 @@
-"""Installs deploy/kubernetes as docs/guides/kubernetes.md says, and runs its examples with a cheap
-training.
+"""Installs deploy/kubernetes with kustomize, as docs/guides/kubernetes.md says, and runs its examples
+with a cheap training.
 """
 
 from __future__ import annotations
@@ -63,9 +63,28 @@ def host_folders(paths: list[str]) -> tuple[list[Any], list[Any]]:
     return volumes, mounts
 
 
+def agents_mounts(*more: str) -> dict[str, Any]:
+    """The patch of the agents' pod that gives it this checkout, and `more` folders of the node."""
+    volumes, mounts = host_folders([*images.AGENT_MOUNTS, *more])
+    return {
+        "volumes": volumes,
+        "initContainers": [{"name": "join", "volumeMounts": mounts}],
+        "containers": [{"name": name, "volumeMounts": mounts} for name in ("agent", "policy", "peers")],
+    }
+
+
 def sensors(cluster: Kubernetes, node: str) -> Path:
     """The folder of a node's stand-in for NVML; see tests/support/coordinator/fake_nvml.c."""
     return cluster.folder / node / _SENSORS[1:]
+
+
+def install_nvml(cluster: Kubernetes) -> dict[str, str]:
+    """Give each node the stand-in for NVML; returns the variables with which the agents use it."""
+    for node in NODES:
+        sensors(cluster, node).parent.mkdir(0o700)
+        sensors(cluster, node).mkdir()
+        nvml = build_nvml(sensors(cluster, node))
+    return {"FAKE_NVML": _SENSORS, "CW_SNAPSHOT_LIBNVML": f"{_SENSORS}/{nvml.name}"}
 
 
 def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
@@ -76,25 +95,15 @@ def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
     overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
     if not overlay.exists():
         overlay.mkdir()
-        manual = (images.CHECKOUT / "docs/guides/kubernetes.md").read_text().splitlines()
+        manual = (images.CHECKOUT / "docs/guides/kubernetes-cluster.md").read_text().splitlines()
         openssl = next(line for line in manual if line.startswith("$ openssl")).split()[1:]
         subprocess.run(openssl, cwd=overlay, check=True, capture_output=True)
         init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]
         subprocess.run(init, check=True)
-        for node in NODES:
-            sensors(cluster, node).parent.mkdir(0o700)
-            sensors(cluster, node).mkdir()
-            nvml = build_nvml(sensors(cluster, node))
-        (overlay / "nvml.env").write_text(
-            f"FAKE_NVML={_SENSORS}\nCW_SNAPSHOT_LIBNVML={_SENSORS}/{nvml.name}\n"
-        )
+        variables = install_nvml(cluster).items()
+        (overlay / "nvml.env").write_text("".join(f"{name}={value}\n" for name, value in variables))
     (overlay / "policy.yaml").write_text(_POLICY)
-    volumes, mounts = host_folders([*images.AGENT_MOUNTS, str(repository)])
-    pod = {
-        "volumes": volumes,
-        "initContainers": [{"name": "join", "volumeMounts": mounts}],
-        "containers": [{"name": name, "volumeMounts": mounts} for name in ("agent", "policy", "peers")],
-    }
+    pod = agents_mounts(str(repository))
     if not store:
         peers = ["kubernetes-peers", "--service=$(NAMESPACE)/agents", "/run/peers"]
         pod["initContainers"][0]["args"] = [*peers, "--join=$(NODE)", "--authority=/authority"]
@@ -137,7 +146,8 @@ def on_node(cluster: Kubernetes, node: str, *words: str) -> str:
 class Tenant:
     """A namespace under Pod Security's `restricted`, with the claims `cws` and `data`."""
 
-    def __init__(self, cluster: Kubernetes, name: str) -> None:
+    def __init__(self, cluster: Kubernetes, name: str, only_data: bool = False) -> None:
+        """:param only_data: the namespace exists, and the caller makes the claim `cws`."""
         self.cluster, self.name, self.data = cluster, name, cluster.folder / f"data-{name}"
         self.data.mkdir()
         os.chown(self.data, 1000, 1000)
@@ -145,14 +155,19 @@ class Tenant:
         metadata = {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
         claim = (DEPLOY / "examples/claim.yaml").read_text().replace("training", name)
         data = claim.replace("cws", "data").replace("/opt/data", str(self.data))
-        claims = yaml.safe_load_all(f"{claim}---\n{data.replace('ReadOnly', 'ReadWrite')}")
+        claims = yaml.safe_load_all(
+            f"{'' if only_data else claim}---\n{data.replace('ReadOnly', 'ReadWrite')}"
+        )
         cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}, *claims)
 
     def kubectl(self, *words: object) -> str:
         return self.cluster.kubectl("-n", self.name, *words)
 
-    def example(self, file: str) -> Any:
-        """The example Job, or the Job that JobSet's controller makes of the example JobSet."""
+    def example(self, file: str | Path) -> Any:
+        """The example Job, or the Job that JobSet's controller makes of the example JobSet.
+
+        :param file: the name of an example, or the absolute path of a copy.
+        """
         shipped = next(yaml.safe_load_all((DEPLOY / "examples" / file).read_text()))
         spec = shipped["spec"]
         if shipped["kind"] == "JobSet":

@@ -30,7 +30,7 @@ def _output(*words: str | Path) -> str:
 
 
 @contextmanager
-def _image(archive: Path, name: str, *entrypoint: str) -> Iterator[Path]:
+def _image(archive: Path, name: str, *entrypoint: str, more_path: str = "") -> Iterator[Path]:
     """Yields a root to fill, and packs it as `docker save` does."""
     with tempfile.TemporaryDirectory() as temporary:
         work, root = Path(temporary), Path(temporary, "root")
@@ -47,7 +47,7 @@ def _image(archive: Path, name: str, *entrypoint: str) -> Iterator[Path]:
         config = {
             "architecture": _output("dpkg", "--print-architecture"),
             "os": "linux",
-            "config": {"Entrypoint": entrypoint, "Env": ["PATH=/usr/sbin:/usr/bin"]},
+            "config": {"Entrypoint": entrypoint, "Env": [f"PATH=/usr/sbin:/usr/bin{more_path}"]},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
         }
         (work / "config").write_text(json.dumps(config))
@@ -76,5 +76,5 @@ def build(folder: Path) -> None:
     if RELEASED:
         (folder / "agent").symlink_to(Path(RELEASED).absolute())
     else:
-        with _image(folder / "agent", AGENT, f"{sys.prefix}/bin/cw-snapshot"):
+        with _image(folder / "agent", AGENT, f"{sys.prefix}/bin/cw-snapshot", more_path=f":{sys.prefix}/bin"):
             pass
