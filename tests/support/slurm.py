@@ -69,6 +69,7 @@ class Slurm:
     :param spares: nodes on which `main` preempts the jobs of a third partition, `filler`.
     :param gpus: each node has one, which is /dev/null.
     :param private_tmp: each job gets a /tmp of its own. Needs `cgroup`, and a folder outside /tmp.
+    :param enter: for each node of the lab, the words that run its slurmd; by default in the node's network.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class Slurm:
         spares: str = "",
         gpus: bool = False,
         private_tmp: bool = False,
+        enter: Mapping[str, list[str]] | None = None,
     ) -> None:
         self.folder = folder
         self.own = {"SLURM_CONF": str(folder / "slurm.conf")}
@@ -95,6 +97,7 @@ class Slurm:
         if lab is not None:
             self._enter = {node.name: namespaces.command_prefix(node.namespace) for node in lab.members}
             addresses, ours = [node.address for node in lab.members], str(lab.host_address.ip)
+        self._enter |= enter or {}
         folder.mkdir()
         (folder / "state").mkdir()
         host = socket.gethostname().partition(".")[0]

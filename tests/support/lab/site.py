@@ -1,0 +1,144 @@
+"""A site's machines in a lab. Each has its own network, host name, /etc and /var/lib.
+
+`ssh`, `apt-get` and `systemctl` are stand-ins. This module is also the program behind the last two.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+PROJECT = Path(__file__).parents[3]
+PACKAGES = {"cw-snapshot-agent": "cw-snapshot_", "cw-snapshot-policy": "cw-snapshot_", "etcd": "etcd-server"}
+"""For each unit, a part of the name of the package that has it."""
+READY = {"cw-snapshot-agent": "ready\n", "cw-snapshot-policy": "", "etcd": "ready to serve client requests"}
+"""What a unit has printed when its start is over."""
+ETCD_UNIT = "User=etcd\nEnvironmentFile=-/etc/default/etcd\nExecStart=/var/lib/etcd/etcd\n"
+"""As in Debian's etcd-server, but with a copy of the program: the user etcd may not reach the checkout."""
+
+_INSTALLED = Path("/var/lib/installed")
+_BOOT = """
+set -e
+hostname "$1"
+mount --no-mtab -t tmpfs none "$2/layers"
+for folder in /etc /var/lib; do
+    mkdir -p "$2/layers$folder"/{upper,work}
+    layers="lowerdir=$folder,upperdir=$2/layers$folder/upper,workdir=$2/layers$folder/work"
+    mount --no-mtab -t overlay -o "$layers" none $folder
+done
+rm -rf /etc/cw-snapshot /var/lib/etcd
+mkdir -p /var/lib/cw-snapshot
+mount --no-mtab --bind "$2/state" /var/lib/cw-snapshot
+cp "$2/../hosts" /etc/hosts
+echo up
+exec sleep infinity
+"""
+_SSH = """#!/bin/bash
+machine={folder}/$1; shift
+exec nsenter --target "$(<"$machine/pid")" --net --mount --uts \\
+    env -i $(<{folder}/environment) LOGS="$machine" bash --norc -c "$*"
+"""
+
+
+class Site:
+    """Machines in network namespaces. They end with the lab that has the namespaces.
+
+    :param machines: for each host name, the words that run a command in the machine's network.
+    :param hosts: the text of every machine's /etc/hosts.
+    :param environment: of every login and service. No value has a space.
+    """
+
+    def __init__(
+        self, folder: Path, machines: dict[str, list[str]], hosts: str, environment: dict[str, str]
+    ) -> None:
+        self.folder, programs = folder, folder / "bin"
+        programs.mkdir(parents=True)
+        ours = f'#!/bin/bash\nexec {sys.executable} -P {__file__} "${{0##*/}}" "$@"\n'
+        for name, text in {"ssh": _SSH.format(folder=folder), "apt-get": ours, "systemctl": ours}.items():
+            (programs / name).write_text(text)
+            (programs / name).chmod(0o755)
+        environment = environment | {"PATH": f"{programs}:{environment['PATH']}"}
+        (folder / "environment").write_text("".join(f"{k}={v}\n" for k, v in environment.items()))
+        (folder / "hosts").write_text(hosts)
+        self._first: dict[str, subprocess.Popen[bytes]] = {}
+        for name, network in machines.items():
+            for part in ("layers", "state"):
+                (folder / name / part).mkdir(mode=0o700, parents=True)
+            apart = ["unshare", "--uts", "--mount", "--propagation=slave"]
+            line = [*network, *apart, "bash", "-c", _BOOT, "boot", name, folder / name]
+            first = self._first[name] = subprocess.Popen(line, stdout=subprocess.PIPE)
+            assert first.stdout and first.stdout.readline() == b"up\n"
+            (folder / name / "pid").write_text(str(first.pid))
+
+    def enter(self, machine: str) -> list[str]:
+        """The words that run a command on a machine."""
+        return ["nsenter", f"--target={self._first[machine].pid}", "--net", "--mount", "--uts"]
+
+    def login(self, machine: str) -> list[str | Path]:
+        """The words that run a shell's line on a machine."""
+        return [self.folder / "bin/ssh", machine]
+
+    def path(self, machine: str, path: str) -> Path:
+        """Where this process finds a machine's file."""
+        return Path(f"/proc/{self._first[machine].pid}/root{path}")
+
+    def logs(self, unit: str) -> str:
+        """What a unit has printed, on all machines."""
+        return "".join(f"== {log}\n{log.read_text()}" for log in sorted(self.folder.glob(f"*/{unit}.log")))
+
+    def end(self) -> None:
+        for first in self._first.values():
+            first.kill()
+            first.communicate()
+
+
+def apt_get(*words: str) -> None:
+    """Note the packages. Of their effects, only the user etcd and its folder are made."""
+    assert words[:2] == ("install", "-y"), words
+    with _INSTALLED.open("a") as installed:
+        print(*words[2:], file=installed)
+    if "etcd-server" in words:
+        if "\netcd:" not in Path("/etc/passwd").read_text():
+            subprocess.run(["useradd", "--system", "--no-log-init", "--user-group", "etcd"], check=True)
+        subprocess.run(["install", "-d", "-o", "etcd", "-m", "700", "/var/lib/etcd"], check=True)
+        shutil.copy(str(shutil.which("etcd")), "/var/lib/etcd")
+
+
+def systemctl(*words: str) -> None:
+    """Run a unit's ExecStartPre and ExecStart, with its User, Environment and EnvironmentFile."""
+    *verb, name = words
+    assert verb in (["restart"], ["enable", "--now"]), words
+    assert PACKAGES[name] in _INSTALLED.read_text(), f"{name} is not installed"
+    unit = ETCD_UNIT if name == "etcd" else (PROJECT / f"deploy/{name}.service").read_text()
+    unit = unit.replace("\\\n", "").replace("%H", os.uname().nodename)
+    unit = unit.replace("/usr/bin/cw-snapshot", f"{sys.prefix}/bin/cw-snapshot")
+
+    def values(key: str) -> list[str]:
+        return re.findall(rf"(?m)^{key}=(.*)", unit)
+
+    variables = dict(os.environ) | dict(line.split("=", 1) for line in values("Environment"))
+    for file in values("EnvironmentFile"):
+        if not file.startswith("-") or Path(file[1:]).exists():
+            variables |= dict(re.findall(r"(?m)^(\w+)=(.*)", Path(file.removeprefix("-")).read_text()))
+    log, user = Path(os.environ["LOGS"], f"{name}.log"), next(iter(values("User")), "root")
+    with log.open("w") as out:
+        for line in (*values("ExecStartPre"), *values("ExecStart")):
+            process = subprocess.Popen(
+                re.sub(r"\$\{?(\w+)\}?", lambda found: variables[found[1]], line).split(),
+                env=variables, user=user, group=user, extra_groups=[], cwd="/", start_new_session=True,
+                stdin=subprocess.DEVNULL, stdout=out, stderr=out,
+            )  # fmt: skip
+            assert line in values("ExecStart") or process.wait() == 0, log.read_text()
+    deadline = time.monotonic() + 120
+    while READY[name] not in log.read_text():
+        assert process.poll() is None and time.monotonic() < deadline, log.read_text()
+        time.sleep(0.1)
+
+
+if __name__ == "__main__":
+    {"apt-get": apt_get, "systemctl": systemctl}[sys.argv[1]](*sys.argv[2:])
