@@ -102,7 +102,8 @@ class KeyDamagedError(IntegrityError):
 class TrashDamagedError(IntegrityError):
     """{name}, a list of objects that are marked for deletion, is damaged: {what}.
 
-    Fix: `cw-snapshot repo prune` replaces it. Until then takes store everything again; nothing is lost.
+    Fix: run `cw-snapshot repo prune`, which replaces the list. No snapshot is lost. Until the list is
+    replaced, each take uploads all its data instead of reusing stored chunks.
     """
 
     code = "trash-damaged"
@@ -133,9 +134,9 @@ class ChunkMissingError(IntegrityError):
 
 
 class StreamMissingError(IntegrityError):
-    """The manifest {name} lists no file or process memory "{stream}".
+    """The snapshot lacks the file or process memory "{stream}": its manifest {name} has no such entry.
 
-    Fix: the snapshot was written by another version or is not complete; use another snapshot.
+    Fix: use another snapshot. This snapshot is incomplete, or was written by another version of cw-snapshot.
     """
 
     code = "stream-missing"
@@ -226,7 +227,8 @@ class NotEncryptedError(CwError):
     """A key was given, but the repository {store} is not encrypted.
 
     Fix: check the address, and whether somebody has replaced the repository. To use the unencrypted
-    repository, give no key: an empty --passphrase-file or --key-file means none.
+    repository, give no key. If a setting supplies the key, override it with `--passphrase-file ''` or
+    `--key-file ''`.
     """
 
     code = "not-encrypted"
@@ -248,8 +250,8 @@ class KeyInUseError(CwError):
     """The key {key} can't be removed, because this command opened the repository with it. It may be the only
     usable key.
 
-    Fix: give the passphrase or key file of the key that you want to keep. If needed, run `cw-snapshot repo
-    key add` first.
+    Fix: repeat the command with the passphrase or key file of another key, which you want to keep. If the
+    repository has no other key, run `cw-snapshot repo key add` first.
     """
 
     code = "key-in-use"
@@ -347,7 +349,7 @@ class StoreCertificateError(StoreError):
 
 
 class BucketNotFoundError(StoreError):
-    """There is no bucket {bucket}: {store}.
+    """There is no bucket {bucket}, which the repository address {store} names.
 
     Fix: create the bucket, or correct the address; cw-snapshot never creates buckets.
     """
@@ -467,7 +469,7 @@ class SeveralOwnersError(CwError):
 class SnapshotAmbiguousError(CwError):
     """The name "{token}" matches {count} snapshots.
 
-    Fix: give one of these ids, or a longer prefix.
+    Fix: give the full id of one of the listed snapshots, or a longer prefix of that id.
     """
 
     code = "snapshot-ambiguous"
@@ -495,11 +497,11 @@ class MemoryBudgetError(CwError):
 
 
 class TooManyManifestsError(CwError):
-    """Other entries of the repository have more than {count} manifests, or more than {mib} MiB of them.
+    """This training can't free the space of its expired checkpoints by itself. It would first have to search
+    the manifests of the repository's other snapshots and checkpoints, and these exceed the limit of {count}
+    manifests or {mib} MiB.
 
     Fix: give this training a repository of its own, or run `cw-snapshot repo prune` regularly.
-
-    A training frees its expired checkpoints only after it has searched those manifests.
     """
 
     code = "too-many-manifests"
@@ -507,9 +509,10 @@ class TooManyManifestsError(CwError):
 
 
 class EntriesChangingError(CwError):
-    """The entries of {name} were replaced {count} times before the prune had read them. Nothing was freed.
+    """A training replaces the checkpoints or weights of {name} faster than the prune can read them. The prune
+    gave up after {count} tries. Nothing was freed.
 
-    Fix: prune again. If that does not help, give the training that writes them a larger `keep_last`.
+    Fix: prune again. If that does not help, give that training a larger `keep_last`.
     """
 
     code = "entries-changing"
@@ -519,8 +522,9 @@ class EntriesChangingError(CwError):
 class PrunedMeanwhileError(CwError):
     """The snapshot was not committed: {what}.
 
-    Fix: take again. Give `cw-snapshot repo prune` a `--free-after` that is longer than the longest take, and
-    `--alone` only while nothing else uses the repository.
+    Fix: take again. To keep a prune from deleting the data of a running take, give `cw-snapshot repo prune` a
+    `--free-after` that is longer than your longest take. Use the prune's `--alone` only while nothing else
+    uses the repository.
 
     A prune ran during the take. `what` says which data of the snapshot it has deleted, or is about to.
     """

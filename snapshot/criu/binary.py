@@ -51,7 +51,8 @@ class CriuMissingError(CwError):
 class UnusablePathError(CwError):
     """criu can't load our libraries from {folder}: that path has a space or a colon.
 
-    Fix: install or mount cw-snapshot at a path without spaces and colons.
+    Fix: install or mount cw-snapshot at a path without spaces and colons. The dynamic loader splits
+    LD_PRELOAD at these characters.
 
     ld.so(8) splits its list of preloads at these characters, and would go on without the library.
     """

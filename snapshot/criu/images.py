@@ -61,7 +61,8 @@ O_APPEND = 0o2000
 class ImageDamagedError(CwError):
     """CRIU image {path} cannot be read: {why}.
 
-    Fix: the snapshot was made by an incompatible criu, or is damaged; `cw-snapshot verify` shows which.
+    Fix: run `cw-snapshot verify` on the snapshot. If the snapshot is damaged, restore another snapshot. If
+    the snapshot is intact, an incompatible criu made it: use the criu version that took the snapshot.
     """
 
     code = "image-damaged"

@@ -54,10 +54,11 @@ _AGENT, _STAGING = "agent", ".draft"
 
 
 class TooManyBuildsError(CwError):
-    """This node has {count} builds of cw-snapshot's libraries from snapshots of {owner}, which is the limit.
+    """This restore needs another build of cw-snapshot's libraries on this node. The containers of {owner}
+    already use {count} builds here, which is the limit for one owner.
 
-    Fix: stop that owner's containers whose jobs another cw-snapshot version started, or restore on another
-    node.
+    Fix: restore on another node. Or free a build: stop that owner's containers whose jobs were started by
+    another version of cw-snapshot.
     """
 
     code = "too-many-builds"

@@ -43,11 +43,11 @@ class GpuLostError(CwError):
 
 
 class GpuCopyLostError(GpuLostError):
-    """A copy of the job's GPU memory failed or was killed, and the driver can't abort such a copy; the job is
-    lost.
+    """Copying the job's GPU memory failed or was killed. The driver can't recover from an unfinished copy, so
+    the job is lost.
 
-    Fix: kill the job and restore it from its last snapshot. Takes without `gpu_custom_storage` make no such
-    copy.
+    Fix: kill the job and restore it from its last snapshot. To avoid this kind of copy in later takes, turn
+    off the setting `gpu_custom_storage`.
     """
 
     code = "gpu-copy-lost"
@@ -68,15 +68,16 @@ class GpuStateRejectedError(GpuLostError):
     because its restore would fail in the same way.
 
     Fix: kill the job and restore it from an earlier snapshot. Users report this failure for GPU memory that
-    was imported from another process. Start the job with `cw-snapshot run --gpu`, so that such a take is
-    refused before it does harm.
+    was imported from another process. In future, start the job with `cw-snapshot run --gpu`: a take then
+    detects imported memory, and refuses before it harms the job.
     """
 
     code = "gpu-state-rejected"
 
 
 class GpuProcessStoppedError(CwError):
-    """Somebody has stopped processes of the job; their GPU memory is restored once they continue.
+    """Something other than cw-snapshot has stopped processes of the job with a signal. Their GPU memory can't
+    be restored until they continue.
 
     Fix: continue the stopped processes with `kill -CONT`.
     """

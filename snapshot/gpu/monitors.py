@@ -48,8 +48,8 @@ _OTHER_SWITCH = "end the process or turn off its GPU monitoring, or run it outsi
 
 
 class MonitorKeepsGpuError(CwError):
-    """A process of the job uses NVML without CUDA, and did not close the GPUs' device files, which criu can't
-    dump. The job runs on; nothing else was touched.
+    """A process of the job uses NVML without CUDA, as GPU monitors do. That process did not close the GPUs'
+    device files for the take, and criu can't dump these files. The job runs on; nothing else was touched.
 
     Fix: follow the fix that is given for each process.
     """

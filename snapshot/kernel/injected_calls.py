@@ -22,10 +22,10 @@ the number of a call's arguments, and the 128 bytes that its pointer argument po
 
 
 class InjectedCallFailedError(CwError):
-    """A system call that the restore made inside the job was cut short: {why}. The partly restored tree was
-    removed.
+    """The restore had to run a system call inside a process of the job, and that call did not finish: {why}.
+    The partly restored tree was removed.
 
-    Fix: restore again, and let nothing signal or trace the job meanwhile.
+    Fix: restore again. Make sure that no other program signals or traces the job during the restore.
     """
 
     code = "injected-call-failed"

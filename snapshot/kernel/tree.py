@@ -42,7 +42,8 @@ allowed even after the deadline for stopping has passed. A job that creates no o
 class TreeGoneError(CwError):
     """There is no process {pid}: the job has ended, or never ran here.
 
-    Fix: `cw-snapshot ps` shows which jobs run. A process is named by its pid as this shell sees it.
+    Fix: `cw-snapshot ps` shows which jobs run. For a process in a container, give the pid that `ps` shows in
+    this shell, not the pid inside the container.
     """
 
     code = "tree-gone"

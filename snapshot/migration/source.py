@@ -51,8 +51,9 @@ _T = TypeVar("_T")
 class CopyLostError(CwError):
     """The job's memory could not be copied: {why}. The job keeps running where it was.
 
-    Fix: try again. During a migration, the source node needs room for a second copy of the memory that the
-    job rewrites. `take --stop` and `restore --nodes` need no such room.
+    Fix: try again. If memory ran short, free memory on the source node: a migration keeps a second copy of
+    each page that the job changes meanwhile. Or move the job with `take --stop`, followed by `restore
+    --nodes`; these commands need no extra memory.
     """
 
     code = "copy-lost"
@@ -60,10 +61,10 @@ class CopyLostError(CwError):
 
 
 class MappingMissedError(CwError):
-    """A memory mapping of the job changed just before the pause, in a way that a migration can't follow. The
-    job keeps running where it was.
+    """A memory mapping of the job changed just before the pause, so the migration could not copy that mapping
+    correctly. The job keeps running where it was.
 
-    Fix: use `take --stop` and `restore --nodes`.
+    Fix: move the job with `take --stop`, followed by `restore --nodes`.
     """
 
     code = "mapping-missed"

@@ -72,10 +72,10 @@ class RepairKilledError(JobHarmedError):
 
 
 class GuardTookOverError(CwError):
-    """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. The guard
-    process resumed the job; no snapshot was made.
+    """This command was suspended or hung while the job was paused, and the pause exceeded --max-pause. The
+    guard process resumed the job; no snapshot was made.
 
-    Fix: take again, and don't suspend the command (Ctrl-Z, a debugger) before the job runs. If nobody
+    Fix: take again, and don't suspend the command (Ctrl-Z, a debugger) while the job is paused. If nobody
     suspended the command, check whether a disk or this machine hung.
     """
 
@@ -292,9 +292,9 @@ class Guard:
 
 
 class TreeBusyError(CwError):
-    """Another take is working on some or all of these processes: {folder}.
+    """Another take is working on processes of this job. The work folder of that take is {folder}.
 
-    Fix: wait until the other take has ended, then take again. Two takes would stop and change the same tasks.
+    Fix: wait until the other take has ended, then take again.
     """
 
     code = "tree-busy"

@@ -46,8 +46,8 @@ _CRIU_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "XDG_RUNTIME_DIR":
 class LaunchFailedError(CwError):
     """{command} could not be started: {why}.
 
-    Fix: check the command, its user and the log folder; pid, mount and ipc namespaces need
-    CAP_SYS_ADMIN.
+    Fix: check the command, the user that it runs as, and the log folder. Also check that cw-snapshot has
+    CAP_SYS_ADMIN, which it needs to create the job's namespaces.
     """
 
     code = "launch-failed"
@@ -57,8 +57,8 @@ class LaunchFailedError(CwError):
 class CommandNotExecutedError(CwError):
     """{command} could not be executed: {why}. PATH is {search!r}.
 
-    Fix: give the program's full path, or put its folder on PATH before `run`; a script also
-    needs its interpreter and the executable bit, for the user of the job.
+    Fix: give the program's full path, or add its folder to PATH before you call `cw-snapshot run`. If the
+    program is a script, check that its interpreter exists and that the job's user may execute the script.
     """
 
     code = "command-not-executed"

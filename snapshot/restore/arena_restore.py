@@ -20,8 +20,8 @@ from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 
 
 class NoRoomForArenasError(RestoreRefusedError):
-    """The job's GPU memory does not fit into the host memory through which it is restored; nothing was
-    started.
+    """The restore must load the job's GPU memory into host memory first, and too little host memory is free;
+    nothing was started.
 
     Fix: free memory, or raise the memory limit of this command or of the agent.
     """

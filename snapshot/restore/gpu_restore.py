@@ -66,21 +66,24 @@ class GpusDifferError(RestoreRefusedError):
 
 
 class RdmaDevicesDifferError(RestoreRefusedError):
-    """The job's RDMA devices are missing here, and NCCL would look for them by name; nothing was started.
+    """This node lacks RDMA devices with the names that the job used. NCCL would look for the devices by these
+    names; nothing was started.
 
     Fix: choose a node where the job gets devices of these names. If each pod gets different devices, as with
-    SR-IOV, share the node's devices among its pods instead. Or start the job with our net plugin over RDMA
-    (docs/guides/gpu.md), which accepts other names.
+    SR-IOV, share the node's devices among its pods instead. For future jobs, you can use cw-snapshot's net
+    plugin over RDMA (docs/guides/rdma.md), which accepts other device names.
     """
 
     code = "rdma-devices-differ"
 
 
 class RdmaPortsMissingError(RestoreRefusedError):
-    """The job's net plugin would find too few RDMA ports here, or none with a link; nothing was started.
+    """On this node the job's net plugin would find too few RDMA ports, or no port whose link is up; nothing
+    was started.
 
-    Fix: choose a node where the job gets as many ports as it had, of the same link layer, and with names that
-    its NCCL_IB_HCA selects. `rdma link` lists a node's ports.
+    Fix: choose a node where the job gets as many RDMA ports as it had. The ports must have the same link
+    layer (InfiniBand or Ethernet) as before, and their names must match the job's NCCL_IB_HCA. `rdma link`
+    lists a node's ports.
     """
 
     code = "rdma-ports-missing"

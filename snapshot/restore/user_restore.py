@@ -40,7 +40,7 @@ _REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
 class RestoreNeedsRootError(CwError):
     """Only root may restore this snapshot; nothing was started.
 
-    Fix: ask an administrator to restore it. docs/guides/users.md says what a job must avoid.
+    Fix: ask an administrator to restore it. docs/guides/users.md lists which snapshots need root.
     """
 
     code = "restore-needs-root"

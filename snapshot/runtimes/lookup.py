@@ -54,9 +54,10 @@ class UnknownContainerError(CwError):
 
 
 class NoJobInContainerError(CwError):
-    """There is no single job in {container}: its {init} has {count} children.
+    """Can't tell which process in {container} is the job: the container's init process, {init}, has {count}
+    children instead of one.
 
-    Fix: if the job is still starting, try again. Otherwise name its first process with `--pid`.
+    Fix: if the job is still starting, try again. Otherwise name the job's first process with `--pid`.
     """
 
     code = "no-job-in-container"
@@ -64,10 +65,11 @@ class NoJobInContainerError(CwError):
 
 
 class ExecSessionsError(CwError):
-    """Processes were started in {container} with `exec`. A snapshot of its command would leave these
-    processes out.
+    """Processes were started in {container} with `exec`. The snapshot would leave these processes out,
+    because it covers only the container's main command and its descendants.
 
-    Fix: let these processes exit, or name the job's first process: `cw-snapshot take --pid PID JOB`.
+    Fix: let these processes exit, and take again. Or choose what to take with `cw-snapshot take --pid PID
+    JOB`, where PID is the job's first process; this error lists the candidates.
     """
 
     code = "exec-sessions"

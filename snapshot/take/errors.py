@@ -7,7 +7,8 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 
 class TreeChangedError(CwError):
-    """criu dumped other processes than those that the take had stopped; the job keeps running.
+    """The processes that criu dumped differ from the processes that the take had stopped; the job keeps
+    running.
 
     Fix: find out what resumes or kills the job's processes during the pause.
     """
@@ -19,8 +20,8 @@ class TreeChangedError(CwError):
 
 
 class ShadowMakerFailedError(CwError):
-    """Forking a process of the job for the snapshot failed, and left that process modified; the process was
-    repaired, and no snapshot was made.
+    """The take failed to fork a process of the job. The take's changes to that process were undone, and no
+    snapshot was made.
 
     Fix: take again.
     """

@@ -26,10 +26,12 @@ from cw_snapshot.snapshot.process.guard import check_no_overlap
 
 
 class GpuHeldError(CwError):
-    """The job's processes are being traced: by a debugger, or by our helper cw-gpu, which restores their GPU
-    memory as soon as they can run.
+    """The job's GPU memory can't be restored now, because another program is tracing the job's processes. The
+    tracer is either a debugger or cw-snapshot's helper cw-gpu.
 
-    Fix: continue the job's stopped processes with `kill -CONT`, and wait.
+    Fix: check which program has the tracer's pid. If it is a debugger, detach the debugger and try again. If
+    it is cw-gpu, continue the job's stopped processes with `kill -CONT`; cw-gpu then restores their GPU
+    memory.
     """
 
     code = "gpu-held"

@@ -33,7 +33,7 @@ class NamespaceChangedError(CwError):
     """Process {pid} moved to another namespace ({kinds}) after the take had checked the process. The job
     keeps running.
 
-    Fix: the job keeps changing namespaces; take the job once it has finished starting.
+    Fix: wait until the job has finished starting, then take again.
     """
 
     code = "namespace-changed"

@@ -107,7 +107,8 @@ CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError, HTTP
 class BucketElsewhereError(StoreError):
     """The S3 server of {store} says that the bucket is in another region or at another endpoint: {what}.
 
-    Fix: give the bucket's `region=` in the address, and the `endpoint=` of that region if there is one.
+    Fix: give the bucket's `region=` in the repository's address. If that region has its own endpoint, give
+    `endpoint=` too.
     """
 
     code = "bucket-elsewhere"
@@ -116,8 +117,9 @@ class BucketElsewhereError(StoreError):
 class PathStyleRefusedError(StoreError):
     """The S3 server of {store} wants the bucket in the host name, and not in the path: {what}.
 
-    Fix: give `path_style=false` in the address, or `addressing_style = virtual` in the AWS profile. The
-    endpoint must then be a name, and the bucket's name must be valid in DNS.
+    Fix: give `path_style=false` in the repository's address, or `addressing_style = virtual` in the AWS
+    profile. With either setting, the endpoint must be a host name and not an IP address, and the bucket's
+    name must be valid in DNS.
     """
 
     code = "store-path-style"

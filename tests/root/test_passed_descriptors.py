@@ -45,5 +45,5 @@ def test_each_gets_the_others_file(engine, lasting):
 def test_both_ways_at_once_is_no_snapshot(engine, lasting):
     start(engine, lasting, f"BOTH_WAYS = True{PAIRS}", "os.wait(); print(*received())")
     refused = engine.run("take", "job", "--stop", "--max-pause", "60s")
-    assert refused.code in (4, 5) and "sending each other descriptors" in refused.err, refused
+    assert refused.code in (4, 5) and "sending each other file descriptors" in refused.err, refused
     assert result(engine, lasting) == ["parent parent", "child child"]

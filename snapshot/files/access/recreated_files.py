@@ -38,10 +38,11 @@ _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 
 
 class CriuStayedRootError(CwError):
-    """criu made the job's sockets and deleted files as root, not as their owner. Nothing of the job runs.
+    """criu recreated the job's sockets and deleted files as root, but the job's user must own them. Nothing
+    of the job runs.
 
-    Fix: use the criu of cw-snapshot's bundle (`cw-snapshot setup-criu`); a statically linked criu ignores our
-    libraries.
+    Fix: install the criu of cw-snapshot's bundle with `cw-snapshot setup-criu`, and restore again. A
+    statically linked criu causes this error, because it does not load cw-snapshot's libraries.
     """
 
     code = "criu-stayed-root"

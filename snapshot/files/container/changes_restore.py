@@ -47,10 +47,11 @@ _MAX_EXISTING = 500_000
 
 
 class ContainerUnfitError(CwError):
-    """The files that the snapshot's container had written can't be restored into this container; nothing was
-    started.
+    """The snapshot holds files that the job wrote in its old container. These files can't be restored into
+    this container; nothing was started.
 
-    Fix: do what each line says, or restore into a new container that has the mounts of the old one.
+    Fix: correct each problem that this error lists, or restore into a new container that has the same mounts
+    as the old container.
     """
 
     code = "container-unfit"

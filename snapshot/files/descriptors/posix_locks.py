@@ -31,7 +31,8 @@ file (images/fdinfo.proto).
 class LockLostError(CwError):
     """The restored job can't get back its lock on {path}: {why}. The partly restored processes were removed.
 
-    Fix: somebody has locked the file during the restore. `restore --plan` names the holder.
+    Fix: another process locked the file during the restore. Find that process with `restore --plan`, make it
+    release the lock, and restore again.
     """
 
     code = "lock-lost"

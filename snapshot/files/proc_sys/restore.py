@@ -62,11 +62,10 @@ _NO_TASK = "/proc/0"
 
 
 class KernelFileNotOpenedError(CwError):
-    """Process {pid} of the restored job could not open a file of /proc or /sys again; nothing of the job
-    runs.
+    """Process {pid} of the restored job could not reopen a file in /proc or /sys; nothing of the job runs.
 
-    Fix: give the job's user access to that file on this node. If root had opened it for the job, use `restore
-    --trust`.
+    Fix: give the job's user access to that file on this node. If the job got the open file from a root
+    process, use `restore --trust`.
     """
 
     code = "kernel-file-not-opened"

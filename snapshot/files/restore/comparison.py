@@ -34,8 +34,9 @@ _RUNTIME_FILES = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
 class FilesDifferError(CwError):
     """{count} file(s) of the job are not what they were at the snapshot; nothing was started.
 
-    Fix: do what each line says, or put the file back as it was. A program, a library or a file opened for
-    reading must be the same. docs/guides/files.md explains the choices for files that the job writes.
+    Fix: follow the advice that is listed for each file, or put the file back as it was. Programs, libraries
+    and files that the job only reads must be unchanged. docs/guides/files.md explains the choices for files
+    that the job writes.
     """
 
     code = "files-differ"

@@ -67,10 +67,10 @@ InodeId = tuple[int, int]
 
 
 class NamelessFileError(CwError):
-    """{path} is open and deleted; no other name of the file was found, and its bytes could not be copied. The
-    job keeps running.
+    """The job still has the deleted file {path} open. The take could not copy the file's content, and found
+    no other hard link to the file. The job keeps running.
 
-    Fix: `cw-snapshot take --plan` says what to do about the file.
+    Fix: run `cw-snapshot take --plan`, and follow its advice for this file.
     """
 
     code = "nameless-file"

@@ -61,10 +61,12 @@ _READ_BYTES = 1 << 20
 
 
 class SharedFileMissedError(CwError):
-    """{path} could not be copied in the pause, although the job has it mapped: another process replaced it,
-    or root may not read it. The snapshot is lost, but the job keeps running.
+    """The job has {path} mapped into its memory, and the take could not copy that file in the pause. Either
+    another process replaced the file, or root may not read it. The snapshot is lost, but the job keeps
+    running.
 
-    Fix: find out which process outside the job changes that file, and start that process within the job.
+    Fix: check that root can read the file. If a process outside the job replaces the file, start that process
+    as part of the job.
     """
 
     code = "shared-file-missed"

@@ -27,7 +27,8 @@ _LOOPBACK = struct.pack("=BxHiII", socket.AF_UNSPEC, 0, 1, 0, 0)
 
 
 class NicMarkError(CwError):
-    """The kernel refuses to change the mark that takes {nic} out of use: {why}
+    """{nic} could not be disabled or enabled for the NCCL net plugin, because the kernel refused to record
+    the change: {why}
 
     Fix: run the command with CAP_NET_ADMIN, on Linux 5.5 or newer.
     """

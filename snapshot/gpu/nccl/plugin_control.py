@@ -44,7 +44,7 @@ _UCRED = struct.Struct("iII")
 class PluginSilentError(CwError):
     """The net plugin of process {pid} does not answer: {why}
 
-    Fix: the process may be stopped, or in the middle of a snapshot; try again.
+    Fix: check that the process is not stopped, wait until any take of the job has ended, and try again.
     """
 
     code = "plugin-silent"

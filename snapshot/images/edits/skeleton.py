@@ -34,9 +34,11 @@ _RSEQ_BYTES = 32
 
 
 class PidTakenError(CwError):
-    """The job has just started a task with pid {pid}, but on the target node criu itself has that pid.
+    """The job has just started a process or thread with pid {pid}. That pid can't be restored on the target
+    node, because criu itself runs with the same pid there.
 
-    Fix: raise kernel.pid_max on the target node, or use `take --stop` and `restore --nodes`.
+    Fix: raise kernel.pid_max on the target node. Or move the job with `take --stop`, followed by `restore
+    --nodes`.
     """
 
     code = "pid-taken"
@@ -47,8 +49,8 @@ class PidTakenError(CwError):
 class StrayTasksError(CwError):
     """criu restored some processes outside the job's tree; the partly restored tree was removed.
 
-    Fix: start the job with `cw-snapshot run`. This error occurs if the job's root process started children
-    and then left their session.
+    Fix: start the job with `cw-snapshot run`, and take a new snapshot. This error occurs if the job's first
+    process called setsid() after it had started child processes.
     """
 
     code = "stray-tasks"

@@ -37,8 +37,8 @@ _U32 = struct.Struct("<I")
 
 
 class TooManyProcessesError(CwError):
-    """The job has grown to {found} processes, more than the {room} that the take had made room for; the job
-    keeps running.
+    """The job started more processes during the take. It now has {found} processes, and the take was prepared
+    for at most {room}; the job keeps running.
 
     Fix: take the job again once it has started all its processes.
     """

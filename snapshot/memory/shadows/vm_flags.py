@@ -47,10 +47,10 @@ criu dumps such mappings differently, so its images can't be corrected afterward
 
 
 class MappingChangedError(CwError):
-    """A memory mapping of the job changed just before the pause, and the take's copy-on-write fork has no
-    true copy of that mapping; the snapshot is lost, but the job keeps running.
+    """A memory mapping of the job changed just before the pause, so the take could not copy that mapping
+    correctly; the snapshot is lost, but the job keeps running.
 
-    Fix: the job keeps making mappings that a fork does not copy; take the job once it has finished starting.
+    Fix: wait until the job has finished starting, then take again.
     """
 
     code = "mapping-changed"

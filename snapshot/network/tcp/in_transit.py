@@ -26,11 +26,12 @@ are the same before and after our address translation.
 
 
 class ConnectionInTransitError(CwError):
-    """A TCP connection holds data or a handshake that can't be saved, and both its ends may belong to the
-    job. The job keeps running.
+    """A TCP connection can't be saved: it has not been accepted yet, or it was closed with data still in
+    transit. Both its ends may belong to the job, so the take can't leave the connection out. The job keeps
+    running.
 
-    Fix: try again when the job accepts its connections and reads their data. The kernel gives no access to a
-    connection before it is accepted or after it is closed. `ss -tn` shows such connections.
+    Fix: take again once the job has accepted its connections and read their data. `ss -tn` shows the state
+    and the queues of each connection.
     """
 
     code = "connection-in-transit"

@@ -40,11 +40,12 @@ _POLL = timedelta(microseconds=200)
 
 
 class NotAcceptedError(CwError):
-    """A unix connection waits in the queue of one of the job's listeners, and may contain data. No snapshot
-    can hold that data; the job keeps running.
+    """The job has not yet accepted a connection to one of its unix sockets. The connection may contain data
+    that a snapshot can't save; the job keeps running.
 
-    Fix: `ss -xl` shows the listener's queue; take the job when it accepts connections. On one machine and
-    without `--stop`, a larger `--max-pause` (setting `max_pause`) gives the job more time to accept.
+    Fix: take again when the job is accepting connections; `ss -xl` shows how many are waiting. For a take on
+    one machine without `--stop`, you can also raise `--max-pause` (setting `max_pause`). The take then waits
+    longer for the job to accept.
     """
 
     code = "not-accepted"

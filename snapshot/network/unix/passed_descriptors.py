@@ -17,10 +17,10 @@ from cw_snapshot.snapshot.findings import Finding
 
 
 class DescriptorsCrossError(CwError):
-    """Two processes of the job were sending each other descriptors at the same instant. criu would restore
-    other files in their place.
+    """When the job was paused, two of its processes were sending each other file descriptors over a unix
+    socket. criu can't restore descriptors that are in transit in both directions.
 
-    Fix: take the job again, at a time when one of the two processes has received what the other has sent.
+    Fix: take the job again; this state usually lasts only a moment.
     """
 
     code = "descriptors-cross"

@@ -30,10 +30,10 @@ _NCCL_FIX = "start the job with `run --gpu`, leave NCCL_NVLS_ENABLE unset, and u
 
 
 class GpuMemorySharedError(CwError):
-    """The job was sharing GPU memory when the take blocked its GPU calls. The driver would have lost that
-    memory. No memory was moved; the job runs on.
+    """The job was using shared GPU memory when the take paused its GPU calls. The driver would have lost that
+    memory, so the take was aborted. No memory was moved; the job runs on.
 
-    Fix: see each finding. If the job shares memory only for a moment, take again.
+    Fix: follow the fix in each finding. If the job shares memory only for a moment, take again.
     """
 
     code = "gpu-memory-shared"

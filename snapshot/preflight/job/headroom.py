@@ -45,7 +45,7 @@ class NoRoomToCopyError(CwError):
     """No shadow (a copy-on-write fork of the job) could be made, and a full copy of the job's memory does not
     fit into the memory that is left ({needed} MiB needed, {available} MiB available); the job keeps running.
 
-    Fix: see `take --plan` for why no shadow could be made, and raise the limit that the plan names.
+    Fix: run `take --plan`, which shows the limit that prevents the fork. Raise that limit, and take again.
     """
 
     code = "no-room-to-copy"

@@ -56,8 +56,9 @@ available memory divided by this number, because the take has to copy that file.
 class PreflightRefusedError(CwError):
     """The job can't be snapshotted as it is; it was not touched.
 
-    Fix: see each finding. `take --force` tries anyway. Even `--force` refuses an unsupported container, and a
-    take that would stop this command, stop the machine or lose the job. If the dump fails, the job resumes.
+    Fix: follow the fix in each finding. Or try anyway with `take --force`; if the dump then fails, the job
+    resumes. `--force` does not override the refusal of an unsupported container. Nor does it allow a take
+    that would lose the job, or freeze this command or the machine.
     """
 
     code = "preflight-refused"

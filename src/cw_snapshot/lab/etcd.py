@@ -43,8 +43,8 @@ _FIRST_PEER_PORT = 23801
 class EtcdMissingError(CwError):
     """A lab with etcd needs the program {program}, which is not installed.
 
-    Fix: `apt install etcd-server etcd-client`, then `systemctl disable --now etcd`, as the lab starts its
-    own. Elsewhere put etcd and etcdctl, 3.4.10 or newer, on the PATH.
+    Fix: on Debian, run `apt install etcd-server etcd-client`. Then run `systemctl disable --now etcd`,
+    because the lab starts its own etcd. On other systems, put etcd and etcdctl, 3.4.10 or newer, on the PATH.
     """
 
     code = "etcd-missing"

@@ -36,7 +36,8 @@ class IpFailedError(CwError):
 class NamespaceBusyError(CwError):
     """Processes in the lab's namespaces do not exit.
 
-    Fix: they are in uninterruptible sleep; see /proc/PID/stack for what they wait for.
+    Fix: find the processes in uninterruptible sleep (state D in `ps`), and read /proc/PID/stack to see what
+    they wait for.
     """
 
     code = "namespace-busy"

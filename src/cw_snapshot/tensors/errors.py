@@ -49,9 +49,10 @@ class HostMemoryError(CwError):
 
 
 class UnsupportedValueError(CwError):
-    """The state's {key} is or holds {what}. A checkpoint can't store that, since nothing in it is pickled.
+    """The state's {key} is or holds {what}. A checkpoint can't store that value, because cw-snapshot does not
+    use pickle.
 
-    Fix: convert it in your `state_dict()` to dense tensors, numbers, text, bytes, lists or dicts.
+    Fix: convert the value in your `state_dict()` to dense tensors, numbers, text, bytes, lists or dicts.
     """
 
     code = "unsupported-value"
@@ -71,8 +72,8 @@ class TensorChangedError(CwError):
 class SaveFailedError(CwError):
     """A checkpoint of {name} was not saved. The earlier checkpoints and the training's state are unharmed.
 
-    Fix: remove the cause and save again. To train on without this checkpoint, catch this error and repeat
-    the call that raised it, on all ranks alike.
+    Fix: remove the cause and save again. To continue training without this checkpoint, catch this error on
+    every rank, and have every rank repeat the call that raised it.
     """
 
     code = "save-failed"
@@ -92,7 +93,7 @@ class LatestChangedError(CwError):
 class OtherRankError(CwError):
     """Publishing failed on rank {rank}.
 
-    Fix: see that rank's error. The next version that is published is stored whole.
+    Fix: see that rank's error, and remove its cause. The next version will be stored in full, not as a patch.
     """
 
     code = "other-rank-failed"
@@ -112,8 +113,8 @@ class WeightsFolderError(CwError):
 class PublishFailedError(CwError):
     """Version {version} of {name} {what}. The training's state is unharmed.
 
-    Fix: remove the cause; the next version is stored whole. To train on, catch this error and repeat the call
-    that raised it.
+    Fix: remove the cause. To continue training, catch this error and repeat the call that raised it. The next
+    version will be stored in full, not as a patch.
     """
 
     code = "publish-failed"
@@ -147,8 +148,8 @@ class UnsupportedTorchError(CwError):
     """torch {version} runs `dcp.async_save` in a way that cw-snapshot does not support, so nothing was
     stored.
 
-    Fix: use `dcp.save`, or a torch from {oldest} to {newest}. Don't pass what `Writer.stage` returns to a
-    thread of your own.
+    Fix: use `dcp.save`, or a torch from {oldest} to {newest}. If your own code passes the result of
+    `Writer.stage` to another thread, leave that to `dcp.async_save` instead.
     """
 
     code = "unsupported-torch"
@@ -159,8 +160,9 @@ class UnmergedAdapterError(CwError):
     """The weights have the tensor names of a PEFT adapter, such as {name}. An inference engine would find
     none of the names that it expects.
 
-    Fix: publish the merged weights under the base model's names. Or publish only
-    `peft.get_peft_model_state_dict(model)`, with `files` that have adapter_config.json and no config.json.
+    Fix: publish the merged weights under the base model's names. Or publish only the adapter,
+    `peft.get_peft_model_state_dict(model)`. For the adapter, `files` must include adapter_config.json and
+    must not include config.json.
     """
 
     code = "unmerged-adapter"

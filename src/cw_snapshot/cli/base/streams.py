@@ -20,7 +20,8 @@ from cw_snapshot.errors import CwError
 
 
 class OutputLostError(CwError):
-    """The output could not be written: {why}. The command had no other work to do.
+    """The output could not be written: {why}. This command only prints information, so nothing else was
+    affected.
 
     Fix: redirect the output or free some space, then run the command again.
     """

@@ -45,9 +45,11 @@ class NoAgentError(CwError):
 
 
 class AgentHungUpError(CwError):
-    """The agent closed the connection: the agent has ended, or can't serve more commands.
+    """The agent closed the connection. Either the agent has ended, or it is too busy to serve another
+    command.
 
-    Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
+    Fix: if the command was a take or restore, first check its result with `cw-snapshot status`. Then try
+    again.
     """
 
     code = "agent-hung-up"
