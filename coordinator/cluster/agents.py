@@ -85,8 +85,9 @@ class NodeUnreachableError(CwError):
 class NodeCertificateError(NodeUnreachableError):
     """Node {node} answers at {address}, but TLS fails: {why}.
 
-    Fix: compare that address and the node's ca.pem, node.pem and node.key with those that `cw-snapshot
-    cluster issue` has made for the node; see docs/guides/cluster.md.
+    Fix: check that this address belongs to the node. Check that the node has the ca.pem, node.pem and
+    node.key that `cw-snapshot cluster issue` made for it (docs/guides/cluster.md). The node's jobs may still
+    be running.
 
     As with any agent that can't be asked, the node's jobs may still run.
     """

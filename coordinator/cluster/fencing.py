@@ -20,9 +20,11 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class RecordUnconfirmedError(CwError):
-    """The cluster store is unreachable, and the nodes don't confirm this machine's last record of job {job}.
+    """The cluster store is unreachable, and this machine's own record of job {job} does not match what the
+    nodes report.
 
-    Fix: bring the cluster store back, or use the machine that has last started, restored or migrated the job.
+    Fix: bring the cluster store back, or run the command on the machine that last started, restored or
+    migrated the job.
     """
 
     code = "record-unconfirmed"

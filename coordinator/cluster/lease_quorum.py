@@ -23,10 +23,12 @@ _THREADS = 64
 
 
 class NoMajorityError(CwError):
-    """The lease of job {job} needs {needed} of its witnesses {witnesses}; too few answer.
+    """Too few witnesses answer for the lease of job {job}. The lease needs {needed} of these witnesses:
+    {witnesses}.
 
-    Fix: bring their agents back. For a new start or a restore, you can name other `witnesses` in the cluster
-    file, or use `cw-snapshot restore --no-lease`.
+    Fix: bring the agents on the witness nodes back. If you are starting or restoring the job, you can instead
+    name other `witnesses` in the cluster file. To restore the job without a lease, use `cw-snapshot restore
+    --no-lease`.
     """
 
     code = "no-majority"

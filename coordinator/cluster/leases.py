@@ -72,9 +72,11 @@ class LeaseHeldError(CwError):
 
 
 class NoLeaseError(CwError):
-    """The witnesses know no lease of incarnation {incarnation} of job {job}.
+    """The witnesses have no lease on record for incarnation {incarnation} of job {job}. So they can't prove
+    that the job has ended on nodes that don't answer.
 
-    Fix: make sure that its silent nodes are dead, and name each with --assume-dead NODE.
+    Fix: make sure that those nodes are dead. Then repeat the command with --assume-dead NODE for each dead
+    node.
     """
 
     code = "no-lease"

@@ -39,8 +39,8 @@ from cw_snapshot.errors import CwError, ExitCode
 class NoSpareError(CwError):
     """The cluster has too few spare nodes for job {job}.
 
-    Fix: name other nodes with `migrate --to` or `recover --spares`; they may run other jobs. `cw-snapshot
-    cluster nodes` lists the nodes, and which are spares.
+    Fix: choose the nodes yourself, with `migrate --to` or `recover --spares`. You may choose nodes that
+    already run other jobs. `cw-snapshot cluster nodes` lists all nodes, and shows which are spares.
     """
 
     code = "no-spare"

@@ -70,10 +70,10 @@ would add more to the pause than it saves.
 
 
 class PageStreamError(CwError):
-    """The connection for the job's pages at {address} failed: {why}.
+    """The connection that carries the job's memory from the source node ({address}) failed: {why}.
 
-    Fix: the destination must reach every TCP port of the source at that address; --interface selects another
-    network interface.
+    Fix: make sure that the target node can reach every TCP port at that address, or choose another network
+    interface with --interface.
     """
 
     code = "page-link"

@@ -34,8 +34,8 @@ whole process, and an agent starts jobs from several threads.
 class LimitsTooLowError(CwError):
     """The resource limits of this command are too low; nothing was touched.
 
-    Fix: raise them for the caller: `ulimit -Hn 1048576` and `ulimit -f unlimited`, or LimitNOFILE=
-    and LimitFSIZE= of its service.
+    Fix: run `ulimit -Hn 1048576` and `ulimit -f unlimited` in the shell that starts the command. For a
+    systemd service, raise LimitNOFILE= and LimitFSIZE=.
     """
 
     code = "limits-too-low"

@@ -93,7 +93,8 @@ _STATES = {
 
 
 class NotCoordinatorError(CwError):
-    """The certificate of the caller is {name!r}; only {wanted!r} may command agents.
+    """The caller's certificate has the name {name!r}, but agents accept commands only from the name
+    {wanted!r}.
 
     Fix: use the coordinator's certificate.
     """
@@ -103,8 +104,8 @@ class NotCoordinatorError(CwError):
 
 
 class OldEpochError(CwError):
-    """An operation on job {job} was refused as stale: the operation has number {epoch}, and a newer operation
-    ({seen}) has already begun on this node.
+    """This operation on job {job} was refused, because a newer operation has already begun on this node. This
+    operation has number {epoch}, and the newer operation has number {seen}.
 
     Fix: run the command again.
     """

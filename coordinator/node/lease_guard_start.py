@@ -33,7 +33,8 @@ _FILE = "lease.json"
 class NotGuardedError(CwError):
     """Tree {tree} of job {job} could not get its lease: {why}.
 
-    Fix: a majority of the witnesses must run, and every node must reach their agents' port by UDP too.
+    Fix: make sure that the agents run on a majority of the witness nodes. Allow UDP as well as TCP from every
+    node to the port of those agents.
     """
 
     code = "not-guarded"
@@ -42,7 +43,7 @@ class NotGuardedError(CwError):
 
 
 class ContainerLeaseError(CwError):
-    """Job {job} runs in containers, which can't get a lease in this way.
+    """Job {job} runs in containers, and this command can't give a lease to a job in containers.
 
     Fix: give `--lease` to each container's cw-standby. Pods need no lease, because Kubernetes reports when a
     pod is dead.

@@ -15,9 +15,10 @@ from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections, InTra
 
 
 class LateOutsideConnectionError(CwError):
-    """The job opened a connection to the outside after the migration's checks; it keeps running where it was.
+    """The migration was aborted: after the preflight, the job opened a connection to the outside that the
+    migration would break. The job keeps running where it was.
 
-    Fix: pass --force if the program and its clients reconnect.
+    Fix: if the job and its clients can reconnect by themselves, migrate again with --force.
     """
 
     code = "late-outside-connection"

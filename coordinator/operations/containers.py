@@ -22,7 +22,7 @@ from cw_snapshot.storage.format.commit import Commit
 
 
 class ContainerSnapshotError(CwError):
-    """Snapshot {snapshot} is of a job in {count}, and can only be restored into as many new containers of the
+    """Snapshot {snapshot} is of a job in {count}. A restore needs the same number of new containers, with the
     same image.
 
     Fix: {how}
@@ -43,8 +43,8 @@ class HostSnapshotError(CwError):
 
 
 class OtherOwnersContainerError(CwError):
-    """Snapshot {snapshot} belongs to {owner}, and the container to {other}, who could then read the job's
-    memory.
+    """Snapshot {snapshot} belongs to {owner}, but the container belongs to {other}. The restore is refused,
+    because the container's owner could read the job's memory.
 
     Fix: start the container as the job's owner.
     """

@@ -29,11 +29,11 @@ class RestoreAbortedError(CwError):
 
 
 class RestoreInDoubtError(CwError):
-    """The restore failed after the job was resumed, and its trees on {nodes} may run: those nodes are
-    unreachable. All other trees were killed. Cause: {cause}
+    """The restore failed after the job was resumed. The job's processes may still run on {nodes}, because
+    those nodes are unreachable. All other trees were killed. Cause: {cause}
 
-    Fix: bring these nodes back, then `cw-snapshot stop {job}`; or restore with --assume-dead NODE, if you
-    know that they are dead.
+    Fix: bring those nodes back, then run `cw-snapshot stop {job}`. If you know that a node is dead, restore
+    again with --assume-dead NODE instead.
     """
 
     code = "restore-unsure"

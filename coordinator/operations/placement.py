@@ -26,7 +26,8 @@ lists them.
 class PlacementError(CwError):
     """The trees of the job can't be restored on {nodes}.
 
-    Fix: name other nodes, or as many as the job has trees.
+    Fix: give --nodes one node for each tree of the job. If the number is already right, resolve the listed
+    problem, or name other nodes.
     """
 
     code = "placement"

@@ -36,10 +36,11 @@ from cw_snapshot.storage.write.broker import LocalBroker
 
 
 class OriginalRunsError(CwError):
-    """The tree from which {snapshot} was taken still runs, as pid {pid}. A restored copy would write to
-    the same files.
+    """The processes from which snapshot {snapshot} was taken still run, under pid {pid}. A restored copy
+    would write to the same files.
 
-    Fix: end it first (`kill {pid}`), or take with --stop the next time.
+    Fix: end these processes with `kill {pid}`, then restore again. Next time, use `take --stop`, which ends
+    them after the snapshot.
     """
 
     code = "original-runs"

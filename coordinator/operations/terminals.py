@@ -14,9 +14,10 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 
 class TerminalInUseError(CwError):
-    """A terminal of the job held bytes that the job had not read yet.
+    """A terminal (tty) of the job had input that the job had not read yet.
 
-    Fix: none is needed. The operation is repeated by itself, and warns if the bytes are still unread.
+    Fix: none is needed. cw-snapshot repeats the operation automatically, and warns if the input is still
+    unread.
     """
 
     code = "terminal-in-use"

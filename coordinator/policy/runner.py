@@ -69,8 +69,8 @@ _CHECK_CONCURRENCY = 1
 class PolicyRunsError(CwError):
     """A policy runner is already using the state directory {state_dir}.
 
-    Fix: one runner is enough for all policies; stop the other one, or make it read its file again with
-    `systemctl reload cw-snapshot-policy`.
+    Fix: use one runner for all policies. To make the existing runner reread its policy file, run `systemctl
+    reload cw-snapshot-policy`. To start a new runner, stop the existing runner first.
     """
 
     code = "policy-runs"

@@ -49,7 +49,8 @@ class NotInPodError(CwError):
 class KubernetesApiError(CwError):
     """The Kubernetes API server at {host} did not provide {path}: {why}
 
-    Fix: check that this pod can reach it, and has the roles of deploy/kubernetes/base/rbac.yaml.
+    Fix: check that this pod can reach the API server, and that the pod's service account has the roles in
+    deploy/kubernetes/base/rbac.yaml.
     """
 
     code = "kubernetes-api"

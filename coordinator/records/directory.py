@@ -71,7 +71,8 @@ class NoStateDirError(CwError):
 class StateDamagedError(CwError):
     """{path} can't be read: {why}.
 
-    Fix: move it aside; a running job can then still be taken with `take --pid`.
+    Fix: rename the damaged file. If that file was the record of a running job, you can still take the job
+    with `take --pid`.
     """
 
     code = "state-damaged"

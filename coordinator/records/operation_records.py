@@ -49,10 +49,10 @@ class OperationNotFoundError(CwError):
 
 
 class JobBeingRestoredError(CwError):
-    """Job {job} is being restored, by {operation}.
+    """Job {job} is being restored, by operation {operation}.
 
-    Fix: wait for it, or `cw-snapshot abort {operation}`; without a cluster store, on the machine where its
-    command runs.
+    Fix: wait for the restore to end, or run `cw-snapshot abort {operation}`. Without a cluster store, run
+    `abort` on the machine where the restore was started.
     """
 
     code = "job-is-restored"

@@ -36,10 +36,11 @@ _SHOWN = 8
 
 
 class SurvivorsCannotStayError(CwError):
-    """Job {job} runs in containers that can't be rolled back. Nothing was changed.
+    """Job {job} runs in containers that can't be reused for a restore. Nothing was changed.
 
-    Fix: end all its containers and start them again; they resume the newest snapshot. With `cw-standby
-    --stay` in each container, the surviving containers are kept the next time (docs/guides/containers.md).
+    Fix: end all the job's containers and start them again; they resume the newest snapshot. To let future
+    recoveries reuse the surviving containers, start each container with `cw-standby --stay`
+    (docs/guides/containers.md).
     """
 
     code = "containers-cannot-stay"
@@ -52,9 +53,9 @@ class NoReplacementContainerError(CwError):
     """Job {job} has lost the container of rank {ranks}, and no other container waits to replace it. Nothing
     was changed.
 
-    Fix: start a container with `cw-standby --stay` and the job's --nnodes. Give it the lost --node-rank, or a
-    spare's (docs/guides/containers.md). If you have passed --assume-dead or --broken, then run `recover`
-    again.
+    Fix: start a container with `cw-standby --stay` and the job's --nnodes. Set --node-rank to the lost
+    container's rank, or to --nnodes or higher to make a spare (docs/guides/containers.md). If you ran
+    `recover` with --assume-dead or --broken, repeat that command afterwards.
     """
 
     code = "no-replacement-container"
@@ -64,9 +65,11 @@ class NoReplacementContainerError(CwError):
 
 
 class RollbackFailedError(CwError):
-    """The surviving ranks of job {job} were ended, and its containers have not restored the job.
+    """The recovery ended the surviving ranks of job {job}, but the job's containers did not restore the job
+    afterwards.
 
-    Fix: the log of rank 0's container, on {node}, says why. If the containers have exited, start them again.
+    Fix: look for the cause in the log of rank 0's container, on {node}. If the containers have exited, start
+    them again.
     """
 
     code = "rollback-failed"

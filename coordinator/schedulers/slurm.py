@@ -33,10 +33,10 @@ class AllocationUnusableError(CwError):
 
 
 class AllocationNotOwnedError(CwError):
-    """Job {job} belongs to {owner}, but Slurm job {number} to {other}, so cw-snapshot does not change that
-    allocation.
+    """Job {job} belongs to {owner}, but Slurm job {number} belongs to {other}. So cw-snapshot does not change
+    that allocation.
 
-    Fix: run jobs as the user who submits them. {otherwise}
+    Fix: run the job as the user who submitted the Slurm job. {otherwise}
     """
 
     code = "allocation-not-owned"

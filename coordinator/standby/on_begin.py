@@ -70,9 +70,10 @@ if TYPE_CHECKING:
 
 
 class ContainerTaintedError(CwError):
-    """Every snapshot of job {job} is damaged, and trying them may have changed this container's files.
+    """Every snapshot of job {job} is damaged. The failed restores may have changed this container's files, so
+    the job was not started here.
 
-    Fix: start a new container. It runs the job from the beginning.
+    Fix: start a new container. The new container runs the job from the beginning.
     """
 
     code = "container-spent"

@@ -24,9 +24,9 @@ class PodNodeSilentError(CwError):
     """Job {job} may still run on a node that does not answer, and Kubernetes does not say that the node is
     dead.
 
-    Fix: bring the node or its agent back. Or make sure that the node is powered off, and then type the
-    command above, or delete its Node. If the node still runs the job, two copies would write to the same
-    files.
+    Fix: bring the node or its agent back. If you can't, make sure that the node is powered off: otherwise two
+    copies of the job could write to the same files. Then run the `kubectl` command shown above, or delete the
+    Kubernetes Node object.
     """
 
     code = "pod-node-silent"

@@ -19,10 +19,11 @@ _SHOWN = 8
 
 
 class ContainersIncompleteError(CwError):
-    """Job {job} needs exactly one container for each --node-rank below {trees}.
+    """Job {job} needs exactly {trees} containers, one for each --node-rank from 0 up. Some containers are
+    missing, duplicated or not ready.
 
-    Fix: start all its containers with the same --job-id and --nnodes, and remove extra ones. --wait allows
-    more time.
+    Fix: start all the job's containers with the same --job-id and --nnodes, and remove extra containers. If
+    the containers start slowly, raise --wait.
     """
 
     code = "containers-incomplete"

@@ -44,9 +44,9 @@ from cw_snapshot.storage.format.commit import Commit
 
 
 class NoRollbackError(CwError):
-    """Job {job} is not rolled back: {why}.
+    """Job {job} can't be restored in its existing containers: {why}.
 
-    Fix: start all its containers again.
+    Fix: start all the job's containers again.
     """
 
     code = "no-rollback"

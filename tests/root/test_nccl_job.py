@@ -196,7 +196,7 @@ def test_a_rank_is_killed(job: NcclJob, phase: str) -> None:
     assert done.code in (4, 10) and "runs on" not in done.out, done
     if phase == "cut":
         # The take has changed nothing yet. Over shared memory NCCL waits for a dead rank, as without us.
-        assert "a rank that has exited, stop the job" in done.out, done
+        assert "If a rank has exited, stop the job" in done.out, done
         job.engine.run("stop", "nccl")
     job.is_gone()
     job.restore()

@@ -52,9 +52,9 @@ _MNT_DETACH = 2
 
 
 class NotIsolatedError(CwError):
-    """The files of this machine can't be protected from a drill: {why}.
+    """A drill must not change this machine's files, and its isolation could not be set up: {why}.
 
-    Fix: drills need a kernel with overlayfs (`modprobe overlay`) and CAP_SYS_ADMIN.
+    Fix: run the drill with CAP_SYS_ADMIN, on a kernel with overlayfs (`modprobe overlay`).
     """
 
     code = "not-isolated"

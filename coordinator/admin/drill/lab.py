@@ -37,9 +37,10 @@ _KEY_BYTES = 32
 
 
 class NoDrillLabError(CwError):
-    """The lab for the drill did not come up.
+    """The virtual cluster (lab) for the drill did not start.
 
-    Fix: see its output; `cw-snapshot lab up` has to work on this machine.
+    Fix: correct the error in the lab's output, shown here. Then check that `cw-snapshot lab up` works on this
+    machine.
     """
 
     code = "no-drill-lab"

@@ -91,7 +91,8 @@ class NoRoomForDrillError(CwError):
 class NoProgressError(CwError):
     """{snapshot} was restored, but the job does not make progress.
 
-    Fix: see what the job printed in {folder}; a job that needs the network outside can't pass a drill.
+    Fix: read the job's output in {folder}. A drill has no access to the outside network, so a job that needs
+    that network can't pass.
     """
 
     code = "no-progress"
@@ -101,7 +102,7 @@ class NoProgressError(CwError):
 class NoReplayError(CwError):
     """A recovery from {snapshot} would lose steps instead of going on at the same step: {why}
 
-    Fix: remove that cause; docs/guides/same-step.md says which jobs can be replayed.
+    Fix: remove that cause. docs/guides/same-step.md says which jobs can recover without losing a step.
     """
 
     code = "no-replay"

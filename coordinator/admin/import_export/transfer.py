@@ -51,10 +51,11 @@ class NoClusterStoreError(CwError):
 
 
 class NoFittingRecordError(CwError):
-    """No record or snapshot here describes job {job} as it runs on {nodes}.
+    """Job {job} runs on {nodes}, but no job record or snapshot on this machine matches the running job.
 
     Fix: run `cw-snapshot cluster import` on the machine that last started, restored or migrated the job. If
-    that machine is gone, the job runs on without snapshots, and `cw-snapshot stop {job}` ends it.
+    that machine is gone, the job keeps running, but can't be taken any more. You can still end the job with
+    `cw-snapshot stop {job}`.
     """
 
     code = "no-fitting-record"

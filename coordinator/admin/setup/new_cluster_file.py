@@ -31,9 +31,10 @@ class NodesLeftOutError(CwError):
 
 
 class ClusterFileNotWrittenError(CwError):
-    """{path} was not written, because it would have mistakes.
+    """The cluster file {path} was not written, because the new content has the listed mistakes.
 
-    Fix: correct the command's hosts and options, or the keys that the command keeps from the existing file.
+    Fix: correct the hosts and options that you gave. If a mistake comes from the existing cluster file,
+    correct that file. Then repeat the command.
     """
 
     code = "cluster-file-not-written"

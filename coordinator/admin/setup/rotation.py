@@ -35,11 +35,12 @@ class RotationOrderError(CwError):
 
 
 class RotationEarlyError(CwError):
-    """This step would cut this machine off from hosts that {lack}. Nothing was changed.
+    """Some hosts {lack}. After this step of the rotation, this machine could no longer connect to those
+    hosts. Nothing was changed.
 
-    Fix: copy these hosts' files to them, with the commands that the previous step printed. Restart etcd
-    members and older agents. Add --force to go on without hosts that are down; they need the new files before
-    they return.
+    Fix: copy the new certificate files to the listed hosts, with the commands that the previous step printed.
+    Then restart the etcd members, and any agents of older releases. To skip hosts that are down, add --force,
+    and give those hosts the new files before they rejoin.
     """
 
     code = "rotation-early"

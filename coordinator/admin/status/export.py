@@ -39,9 +39,10 @@ class ExportExistsError(CwError):
 
 
 class ExportFolderForeignError(CwError):
-    """The new folder {path} belongs to uid {uid} or is not empty; nothing was written.
+    """The export created the folder {path}, and then found that the folder has another owner or is not empty.
+    Its owner is uid {uid}. Nothing was written.
 
-    Fix: export to a folder that only you can write, on a file system that keeps owners.
+    Fix: export to a folder that only you can write, on a file system that preserves file ownership.
     """
 
     code = "export-folder-foreign"

@@ -61,9 +61,9 @@ _DNS_SECONDS = 0.5
 
 
 class NothingToProbeError(CwError):
-    """Fewer than two of these nodes have a chosen NIC of the same name or subnet.
+    """There is no link to probe: no two nodes have selected NICs that share a name or a subnet.
 
-    Fix: check --nodes and --nics, which takes the names of IP interfaces.
+    Fix: select at least two nodes with --nodes. Give --nics the names of IP interfaces that these nodes have.
     """
 
     code = "nothing-to-probe"

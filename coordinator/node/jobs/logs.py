@@ -24,10 +24,10 @@ it.
 
 
 class LogGoneError(CwError):
-    """The log {path} of job {job} does not exist.
+    """The log {path} of job {job} does not exist: the file was moved or deleted.
 
-    Fix: the log was moved or deleted. While the job runs, read /proc/PID/fd/1, where PID is the job's
-    cw-init. A deleted log begins anew with the job's next line.
+    Fix: if the job still runs, read /proc/PID/fd/1, where PID is the pid of the job's cw-init process. A
+    deleted log is created again when the job prints its next line.
     """
 
     code = "log-gone"

@@ -39,8 +39,8 @@ from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 class NoQuiescePointError(CwError):
     """The ranks did not reach a common point in their NCCL calls. The take has changed nothing in the job.
 
-    Fix: try again when all ranks train: a rank that evaluates or saves alone holds up the others. If a
-    communicator lacks a rank that has exited, stop the job and restore its last snapshot.
+    Fix: try again while all ranks are training. A rank that evaluates or saves a checkpoint alone keeps the
+    other ranks waiting. If a rank has exited, stop the job and restore its last snapshot.
     """
 
     code = "no-cut"
@@ -48,12 +48,12 @@ class NoQuiescePointError(CwError):
 
 
 class NcclUnreachableError(CwError):
-    """No usable NIC connects all ranks, so NCCL could not recreate its communicators. A take or migration
-    would therefore end the job. Nothing was stopped.
+    """No usable NIC connects all ranks. A take or migration would end the job, because NCCL could not
+    recreate its communicators afterwards. Nothing was stopped.
 
-    Fix: repair the link, which `cw-snapshot network test` finds. To restore elsewhere instead, use `take
-    --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME names,
-    or else NCCL_SOCKET_IFNAME.
+    Fix: find the broken link with `cw-snapshot network test`, and repair it. Only the NICs in the job's
+    CWSNAP_NET_IFNAME count as usable (default: NCCL_SOCKET_IFNAME). To move the job without a repair, run
+    `take --stop --force`, and restore the job on other nodes. Warning: if that take fails, the job is lost.
     """
 
     code = "nccl-unreachable"
@@ -61,10 +61,10 @@ class NcclUnreachableError(CwError):
 
 
 class NcclRefusedError(CwError):
-    """The job can't be taken even with its NCCL communicators destroyed. The communicators were recreated;
-    the job runs on.
+    """The take destroyed the job's NCCL communicators, and then found problems that still prevent a snapshot.
+    The communicators were recreated; the job runs on.
 
-    Fix: see each finding. `take --force` tries anyway, and may lose the job.
+    Fix: resolve each listed finding. `take --force` ignores the findings, but may lose the job.
     """
 
     code = "nccl-refused"

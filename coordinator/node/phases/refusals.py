@@ -30,10 +30,11 @@ class MigrationRefusedError(CwError):
 
 
 class ContainerMigrationError(CwError):
-    """Job {job} runs in a container. Such a job migrates live only if cw-standby started it, and if this
-    command has the same release as the agents.
+    """Job {job} runs in a container, and can't be migrated live. Either cw-standby did not start the job, or
+    this command is of an older release than the agents.
 
-    Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes, with cw-standby.
+    Fix: if the releases differ, upgrade this command. Otherwise run `cw-snapshot take {job} --stop`, and then
+    start the job's containers on the other nodes, with cw-standby.
     """
 
     code = "container-stays"

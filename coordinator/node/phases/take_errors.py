@@ -41,11 +41,11 @@ class JobEndedError(CwError):
 
 
 class CommitTooLargeError(CwError):
-    """The snapshot's commit would have about {size} MiB for {trees} trees, and {limit} MiB are allowed; the
-    job runs on.
+    """The snapshot's commit object would be too large: about {size} MiB for {trees} trees, and the limit is
+    {limit} MiB. The job runs on.
 
-    Fix: give the trees fewer labels, or shorter commands, or one command that reads its arguments from a
-    file.
+    Fix: start the job with fewer labels or a shorter command line. For example, let the command read its
+    arguments from a file.
     """
 
     code = "commit-too-large"
@@ -53,9 +53,9 @@ class CommitTooLargeError(CwError):
 
 
 class NotEndedError(CwError):
-    """The job was not ended, because a restore of its snapshot would be refused. The job runs on.
+    """The take did not end the job, because a restore of the new snapshot would be refused. The job runs on.
 
-    Fix: see each finding, then take again. `cw-snapshot stop` ends the job regardless.
+    Fix: resolve each listed finding, then take the job again. To end the job anyway, use `cw-snapshot stop`.
     """
 
     code = "not-ended"
@@ -82,11 +82,12 @@ class PauseTooLongError(CwError):
 
 
 class ShadowsDoNotFitError(CwError):
-    """The job's limits leave no room for copy-on-write forks (shadows) of all its processes. So the take had
-    to upload some memory during the pause, and could not finish that within --max-pause. The job runs on; no
-    snapshot was made.
+    """The job's resource limits leave no room to fork a copy-on-write shadow of every process. So the take
+    had to upload some memory during the pause, and that upload did not finish within --max-pause. The job
+    runs on; no snapshot was made.
 
-    Fix: raise `take --max-pause` (setting `max_pause`), or the limit that `take --plan` names.
+    Fix: raise `take --max-pause` (setting `max_pause`). Or raise the job's resource limit; `take --plan`
+    shows which limit is too low.
     """
 
     code = "shadows-do-not-fit"

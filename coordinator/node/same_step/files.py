@@ -27,8 +27,8 @@ _MOST_PROGRESS_BYTES = 1 << 16
 
 
 class NoRoomForRescueError(CwError):
-    """The state directory has no room for {needed_mib} MiB of rescued weights and state. A job may use
-    {share_mib} MiB of that directory.
+    """The state directory has no room for the {needed_mib} MiB of weights and training state that a same-step
+    recovery must save. A job may use {share_mib} MiB of that directory.
 
     Fix: free space on the state directory's disk, or use a larger disk. Twice the needed size must be free.
     """

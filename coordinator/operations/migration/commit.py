@@ -22,11 +22,11 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class MigrationUnfinishedError(CwError):
-    """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for these
-    trees.
+    """Job {job} {state}, but {nodes} has not confirmed that the job's processes have resumed there. The rest
+    of the job waits for these processes.
 
     Fix: bring back the agent on {nodes}, or repair the network to that agent. The node then finishes the
-    migration by itself; `cw-snapshot settle {job}` also makes the node finish.
+    migration by itself. If the node does not, run `cw-snapshot settle {job}`.
     """
 
     code = "move-unfinished"

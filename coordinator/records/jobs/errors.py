@@ -19,9 +19,10 @@ class JobRunsError(CwError):
 
 
 class JobOutOfSightError(CwError):
-    """Job {job} runs, in another container or on another machine: its processes can't be seen from here.
+    """Job {job} still runs in another container or on another machine. This command can't see the job's
+    processes.
 
-    Fix: run this command where the job runs. The command will work here once that container has ended.
+    Fix: run this command where the job runs, or wait until the job or its container has ended.
     """
 
     code = "job-out-of-sight"
@@ -58,10 +59,10 @@ class NodesMayRunJobError(CwError):
     """An earlier incarnation of job {job} may run on nodes that don't answer. Two copies of the job would
     write to the same files.
 
-    Fix: bring these nodes back, or restart their agents; a restart leaves jobs running. If you know that the
-    job does not run on a node, pass --assume-dead NODE to `cw-snapshot run`, `restore` or `stop {job}`.
-    `resume-or-run` and containers go on once you remove these nodes from the cluster file. Containers also go
-    on once you mark the nodes as fenced (docs/guides/failures.md).
+    Fix: bring these nodes back, or restart their agents; restarting an agent leaves jobs running. If you know
+    that the job does not run on a node, pass --assume-dead NODE to `cw-snapshot run`, `restore` or `stop
+    {job}`. With `resume-or-run`, remove that node from the cluster file instead. With containers, remove that
+    node from the cluster file, or mark the node as fenced (docs/guides/failures.md).
     """
 
     code = "nodes-may-run-job"

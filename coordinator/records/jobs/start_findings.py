@@ -19,9 +19,10 @@ make it arbitrarily long.
 
 
 class StartRefusedError(CwError):
-    """Job {job} was not started: the setting `strict_start` refuses a start with findings.
+    """Job {job} was not started: the checks before the start found problems, and the setting `strict_start`
+    is on.
 
-    Fix: see each finding. To start it with warnings instead, turn `strict_start` off
+    Fix: resolve each listed finding. To start the job with only warnings, turn `strict_start` off
     (docs/guides/snapshots.md).
     """
 

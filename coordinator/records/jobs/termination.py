@@ -22,7 +22,8 @@ _STATUS_SECONDS = 2
 class JobNotStoppedError(CwError):
     """Job {job} was killed and has not ended within {seconds:g} s.
 
-    Fix: `cw-snapshot wait {job}`; a task may hang in the kernel (state D), see /proc/PID/stack.
+    Fix: wait for the end with `cw-snapshot wait {job}`. If the job does not end, look for a process of the
+    job in state D with `ps`. /proc/PID/stack shows where that process hangs in the kernel.
     """
 
     code = "job-not-stopped"

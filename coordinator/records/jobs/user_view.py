@@ -28,9 +28,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class JobIdTakenError(CwError):
-    """The job id {job} has passed to another owner.
+    """The job id {job} now belongs to another owner's job.
 
-    Fix: start a new job under another id. To restore this one, ask an administrator.
+    Fix: to start a new job, choose another job id. To restore your old job of that id, ask an administrator.
     """
 
     code = "job-id-taken"

@@ -83,7 +83,7 @@ class OperationElsewhereError(CwError):
 class OperationPartError(CwError):
     """{operation} is one node's part of operation {whole}, which another process coordinates.
 
-    Fix: name {whole}, on the machine where its command runs.
+    Fix: repeat your command with the operation id {whole}, on the machine where that operation was started.
     """
 
     code = "operation-part"

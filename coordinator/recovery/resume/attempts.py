@@ -59,8 +59,8 @@ class StrictlyNotResumedError(CwError):
 class OtherOwnersSnapshotsError(CwError):
     """The snapshots of job {job} belong to {others}, not to {owner}; nothing was started.
 
-    Fix: to resume that job, give its --user. To start from the beginning: `cw-snapshot run`, or another
-    --job-id.
+    Fix: to resume from these snapshots, give --user with the name of their owner. To start from the
+    beginning, use `cw-snapshot run`, or choose another --job-id.
     """
 
     code = "other-owners-snapshots"
