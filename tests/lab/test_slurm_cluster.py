@@ -206,7 +206,7 @@ def test_the_death_of_the_batch_scripts_node(reader: Reader, undisturbed_trainin
     follow(reader, page[: [command for command, _ in page].index(POWER_OFF)])
     assert_secrets_are_as_in_the_table(reader.site)
     reader.cluster.lab.kill("n1", confirmed=False)
-    reader.wait_for_runner("(healed, ")  # resume-or-run refuses while this take holds the job's lock
+    reader.wait_for_runner("recovered")  # the requeued job then meets the take that follows a recovery
     reader.slurm.run("scontrol", "update", "NodeName=n1", "State=DOWN", "Reason=SlurmdTimeout")
     reader.type(REQUEUE.replace("JOB", str(JOB)))
     start_now(reader.slurm, JOB)

@@ -139,7 +139,7 @@ def test_the_slower_of_two_machines_does_not_give_back_the_spare(cluster, slurm)
     # This Slurm would refuse to shrink the job, and a third note would say so.
     changed, restored = json.loads(slower.communicate()[0])["notes"]
     assert changed == "another command has changed the job"
-    assert restored.startswith("another machine has restored it")
+    assert restored.startswith("another machine has restored the job")
     assert "n3" in slurm.run("scontrol", "show", "hostnames", slurm.facts(job)["NodeList"]).split()
 
 

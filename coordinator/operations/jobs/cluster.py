@@ -28,7 +28,11 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.operation_records import operations_dir, running_restore
-from cw_snapshot.coordinator.records.operations.abort import abort
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort,
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -88,6 +92,11 @@ class ClusterJobHandle(JobHandle):
 
     def clean_up_after_requeue(self) -> None:
         self._wait_for_slow_nodes()
+        # A policy's take would hold the job's lock, and so refuse the restore that follows.
+        settings, patience = self.environment.settings, deadlines.HURRIED_ABORT
+        aborted = abort_takes_and_migrations(settings.state_dir, self.id, patience)
+        for name in [*aborted, *abort_remote_takes_and_migrations(settings, self.id, patience)]:
+            self.environment.log(f"aborted {name}, because the job was requeued")
         for node, _ in jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE):
             self.environment.log(
                 f"{self.id} still ran on {node} from before the job was requeued; those processes were ended"
