@@ -7,44 +7,45 @@ leaves a small file at its path, with the id of its entry, once that is durable.
 from __future__ import annotations
 
 import inspect
-import json
 import os
-from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from copy import copy
-from functools import cached_property, reduce
-from operator import getitem
+from functools import cached_property
 from pathlib import PurePath
 from typing import Any
 
 import torch
-import torch.distributed.checkpoint as dcp
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import CheckpointIO, TorchCheckpointIO
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.checkpoint import state_dict as sharded
-from torch.distributed.checkpoint._async_thread_executor import _ThreadBasedAsyncCheckpointExecutor
 from torch.distributed.tensor import DTensor
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.tensors.series import RepositoryLike, Series
+from cw_snapshot.torch._adapters import (
+    decode_pointer,
+    encode_pointer,
+    load_flat,
+    pointer_start,
+    put_together,
+    saved_id,
+    start_save,
+    take_apart,
+)
 from cw_snapshot.torch._checkpoints import Reader, Writer
-from cw_snapshot.torch._values import encode_value
 
 __all__ = ["RepositoryCheckpointIO", "RepositoryModelParallelStrategy"]
 
 _FilePath = str | os.PathLike[str]
-_Place = tuple[Any, ...]
-"""The keys and indexes that lead to a tensor."""
 
 _PERIODIC_HOOKS = ("on_train_batch_end", "on_train_epoch_end", "on_validation_end")
 _POINTER_SCHEMA = "cw-snapshot/lightning/1"
-_POINTER_START = json.dumps({"schema": _POINTER_SCHEMA})[:-1].encode()
+_POINTER_START = pointer_start(_POINTER_SCHEMA)
 _OUTLINE = "lightning"
 """The key of all that is no tensor. It is one value, since DCP drops empty dicts and makes all keys text."""
 
@@ -134,22 +135,12 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
             raise UsageError(what="A checkpoint in a repository takes no storage_options: leave them out.")
         self.teardown()
         first = group is None or group.rank() == 0
-        outline, tensors = _take_apart(checkpoint)
-        state: dict[str, Any] = {name: tensor for name, (_, tensor) in tensors.items()}
+        outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE])
         if first:
-            places = {name: place for name, (place, _) in tensors.items()}
             state[_OUTLINE] = (outline, places, getattr(checkpoint.get("state_dict"), "_metadata", None))
         defer = self._defer and not _averages_weights(checkpoint)
         writer = Writer(self._series.repository, self._name, defer=defer)
-        # What `dcp.async_save` does. That refuses a default group with only NCCL, even with `no_dist`.
-        self._saving = saving = _ThreadBasedAsyncCheckpointExecutor().execute_save(
-            writer._stage(state, alone=group is None),
-            storage_writer=writer,
-            checkpoint_id=PurePath(path).name,
-            process_group=group,
-            no_dist=group is None,
-        )
-        writer.synchronize_staging()
+        self._saving = saving = start_save(writer, state, PurePath(path).name, group)
         if first:
             self._pending.append(self._files.submit(self._point, os.fspath(path), saving))
         # Others go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
@@ -168,18 +159,9 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         stored = reader.read_metadata()
         if _OUTLINE not in stored.state_dict_metadata:
             raise UsageError(what=f"{path} was not saved by Lightning: load it with dcp.load and a Reader.")
-        state: dict[str, Any] = {
-            name: shards[name] if name in shards else _empty(about)
-            for name, about in stored.state_dict_metadata.items()
-        }
-        which = stored.storage_meta.save_id
-        dcp.load(
-            state, storage_reader=reader, checkpoint_id=which, process_group=group, no_dist=group is None
-        )
+        state = load_flat(reader, stored, shards, group)
         outline, places, module_versions = state[_OUTLINE]
-        checkpoint: dict[str, Any] = outline
-        for name, (*way, last) in places.items():
-            reduce(getitem, way, checkpoint)[last] = state[name]
+        checkpoint: dict[str, Any] = put_together(outline, places, state)
         if module_versions is not None:
             checkpoint["state_dict"]._metadata = module_versions
         return checkpoint
@@ -189,9 +171,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         if saving.exception():  # the Writer raises it
             return
         files, before, part = get_filesystem(path), _read_pointer(path), f"{path}.part"
-        pointer = {"schema": _POINTER_SCHEMA, "name": self._name, "id": saving.result().storage_meta.save_id}
         files.makedirs(files._parent(path), exist_ok=True)
-        files.pipe_file(part, json.dumps(pointer).encode() + b"\n")
+        files.pipe_file(part, encode_pointer(_POINTER_SCHEMA, SnapshotRef(self._name, saved_id(saving))))
         files.mv(part, path)
         self._delete(before)
 
@@ -240,7 +221,7 @@ class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[mi
             "state_dict": self.lightning_module_state_dict(),
             "optimizer_states": [self.optimizer_state(one) for one in optimizers],
         }
-        shards = {name: one for name, (_, one) in _take_apart(own)[1].items() if isinstance(one, DTensor)}
+        shards = {name: one for name, one in take_apart(own)[2].items() if isinstance(one, DTensor)}
         checkpoint = self.checkpoint_io._load(path, shards, self._saves_group)
         if checkpoint is None:
             return super().load_checkpoint(path, weights_only=weights_only is not False)
@@ -254,32 +235,6 @@ class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[mi
     def teardown(self) -> None:
         self.checkpoint_io.teardown()
         super().teardown()
-
-
-def _take_apart(checkpoint: Mapping[str, Any]) -> tuple[Any, dict[str, tuple[_Place, torch.Tensor]]]:
-    """Return a copy that has None for each tensor, and the tensors by name."""
-    tensors: dict[str, tuple[_Place, torch.Tensor]] = {}
-
-    def outline(value: Any, place: _Place) -> Any:
-        name = ".".join(map(str, place))
-        if isinstance(value, torch.Tensor):
-            tensors[f"{name} ({len(tensors)})" if name in tensors or name == _OUTLINE else name] = (
-                place,
-                value,
-            )
-            return None
-        if type(value) is list:
-            return [outline(one, (*place, at)) for at, one in enumerate(value)]
-        if isinstance(value, Mapping):
-            # Others, such as Lightning's AttributeDict, become plain dicts.
-            fields: Any = copy(value) if type(value) in (OrderedDict, Counter, defaultdict) else {}
-            for key, one in value.items():
-                fields[key] = outline(one, (*place, key))
-            return fields
-        encode_value(name, value)  # here a refusal can name the key
-        return value
-
-    return outline(checkpoint, ()), tensors
 
 
 def _is_periodic_save() -> bool:
@@ -306,16 +261,9 @@ def _averages_weights(checkpoint: Mapping[str, Any]) -> bool:
     return "current_model_state" in checkpoint or any("WeightAveraging" in str(key) for key in callbacks)
 
 
-def _empty(about: Any) -> torch.Tensor | None:
-    if not isinstance(about, dcp.TensorStorageMetadata):
-        return None
-    return torch.empty(about.size, dtype=about.properties.dtype, device="cpu")
-
-
 def _read_pointer(path: str) -> SnapshotRef | None:
     """Return the checkpoint that the file names. None if there is no such file, or it is Lightning's own."""
     files = get_filesystem(path)
     if not files.isfile(path) or files.cat_file(path, 0, len(_POINTER_START)) != _POINTER_START:
         return None
-    pointer = json.loads(files.cat_file(path))
-    return SnapshotRef(pointer["name"], pointer["id"])
+    return decode_pointer(files.cat_file(path))
