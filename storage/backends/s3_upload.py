@@ -72,7 +72,7 @@ def checksum_arguments(kind: str, data: Bytes) -> dict[str, str]:
         return {}
     if kind == "md5":
         return {"ContentMD5": b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()}
-    digest = zlib.crc32(data).to_bytes(4) if kind == "crc32" else _crc64nvme(data).to_bytes(8)
+    digest = zlib.crc32(data).to_bytes(4, "big") if kind == "crc32" else _crc64nvme(data).to_bytes(8, "big")
     return {"ChecksumAlgorithm": kind.upper(), f"Checksum{kind.upper()}": b64encode(digest).decode()}
 
 

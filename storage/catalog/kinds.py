@@ -5,9 +5,9 @@ Each entry is a commit. Its summary names the kind, except for a snapshot's.
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import TYPE_CHECKING, TypedDict, cast, get_type_hints
 
+from cw_snapshot._system.str_enum import StrEnum
 from cw_snapshot.storage.errors import WrongKindError
 
 if TYPE_CHECKING:

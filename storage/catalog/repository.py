@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
@@ -188,7 +188,7 @@ class Repository:
 
         :raises BadIdentityError: `job`, `name` or a node's name can't be used.
         """
-        created = (now or datetime.now(UTC)).astimezone(UTC)
+        created = (now or datetime.now(timezone.utc)).astimezone(timezone.utc)
         nodes, indexes = tuple(nodes), tuple(indexes)
         before = self.predecessors(job)
         for _ in range(_ID_TRIES):
@@ -542,7 +542,7 @@ class Repository:
 
 
 def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
-    return [commit.ref for commit in in_order(commits, datetime.now(UTC))]
+    return [commit.ref for commit in in_order(commits, datetime.now(timezone.utc))]
 
 
 def _supports_conditional_writes(backend: Backend) -> bool:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import datetime, timedelta, timezone, tzinfo
 from itertools import groupby
 
 from cw_snapshot.storage.catalog.kinds import EntryKind
@@ -53,7 +53,7 @@ class RetentionPolicy:
     yearly: int = 0
     within: timedelta | None = None
     """Keep every snapshot that is at most this much older than the job's newest one."""
-    zone: tzinfo = UTC
+    zone: tzinfo = timezone.utc
     """The time zone in which hours, days, weeks (from Monday), months and years begin."""
 
     @property

@@ -5,7 +5,7 @@ pinned or marked as bad.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
@@ -52,7 +52,7 @@ def load_candidates(
     jobs: dict[tuple[str, str, EntryKind], list[Commit]] = {}
     for commit in commits:
         jobs.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)
-    now, found = datetime.now(UTC), list[RetentionCandidate]()
+    now, found = datetime.now(timezone.utc), list[RetentionCandidate]()
     for (_, owner, kind), own in sorted(jobs.items()):
         ordered = in_order(own, now)
         may_be_newest = possibly_newer([commit for commit in ordered if commit.ref not in bad], now)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any
 
 from cryptography.exceptions import InvalidTag
@@ -137,7 +137,7 @@ def wrap_key(
         "repository": repository_id,
         "id": secrets.token_hex(ID_SIZE),
         "label": label,
-        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "kdf": kdf,
     }
     wrapped = AESGCM(_wrapping_key(secret, kdf)).encrypt(_ZERO_NONCE, master, _associated_data(document))
@@ -164,7 +164,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
             id=fields.hex("id", ID_SIZE).hex(),
             kind=_secret_kind(name, fields.fields("kdf")),
             label=fields.text("label")[:MAX_LABEL_LENGTH],
-            created=created.astimezone(UTC),
+            created=created.astimezone(timezone.utc),
             repository_id=fields.text("repository"),
             document=document,
         )

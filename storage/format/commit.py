@@ -9,7 +9,7 @@ import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any
 
 from cw_snapshot.storage.backends.layout import commit_name, is_digest
@@ -33,6 +33,7 @@ MAX_NODE_LENGTH = 128
 _IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
 _SNAPSHOT_ID = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}", re.ASCII)
 _ID_TIME = "%Y%m%dT%H%M%SZ"
+_ID_FIELDS = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
 _CREATED = "%Y-%m-%dT%H:%M:%S.%fZ"
 
 
@@ -135,7 +136,7 @@ def is_snapshot_id(text: str) -> bool:
 
 def new_snapshot_id(now: datetime) -> str:
     """Return a new snapshot id: the timezone-aware time `now` in UTC, and 8 random hexadecimal digits."""
-    return f"{now.astimezone(UTC).strftime(_ID_TIME)}-{secrets.token_hex(4)}"
+    return f"{now.astimezone(timezone.utc).strftime(_ID_TIME)}-{secrets.token_hex(4)}"
 
 
 def snapshot_time(snapshot: str) -> datetime:
@@ -143,7 +144,11 @@ def snapshot_time(snapshot: str) -> datetime:
 
     :raises ValueError: the id or its date is invalid.
     """
-    return datetime.fromisoformat(snapshot.partition("-")[0])
+    found = _ID_FIELDS.fullmatch(snapshot.partition("-")[0])
+    if found is None:
+        raise ValueError(f"{snapshot!r} is no snapshot id")
+    # Python 3.10 reads only this spelling, and `strptime` is too slow for long listings.
+    return datetime.fromisoformat("{}-{}-{}T{}:{}:{}+00:00".format(*found.groups()))
 
 
 def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
@@ -165,7 +170,7 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         "job": commit.job,
         "snapshot": commit.snapshot,
         "incarnation": commit.incarnation,
-        "created": commit.created.astimezone(UTC).strftime(_CREATED),
+        "created": commit.created.astimezone(timezone.utc).strftime(_CREATED),
         "name": commit.name,
         "nodes": [_encode_node(entry, groups.get(entry.peers)) for entry in commit.nodes],
         **({"groups": list(groups)} if groups else {}),
@@ -221,7 +226,7 @@ def _parse_commit(fields: JsonFields) -> Commit:
         job=fields.text("job"),
         snapshot=fields.text("snapshot"),
         incarnation=fields.number("incarnation"),
-        created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=UTC),
+        created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=timezone.utc),
         nodes=tuple(_parse_node(JsonFields(row, "a node"), groups) for row in fields.sequence("nodes")),
         indexes=tuple(_digest(row) for row in fields.sequence("indexes")),
         name=label,

@@ -4,7 +4,9 @@ import nothing slow.
 
 from __future__ import annotations
 
-from enum import Enum, StrEnum
+from enum import Enum
+
+from cw_snapshot._system.str_enum import StrEnum
 
 
 class CompressionEffort(Enum):

@@ -30,7 +30,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from itertools import chain, islice
 
 import numpy as np
@@ -275,7 +275,7 @@ def _retention_decisions(
     def refuse(error: IntegrityError) -> None:
         raise PruneRefusedError(count=1, evidence=[error.message]) from error
 
-    return apply_retention(load_candidates(repository, refs, refuse), policy, datetime.now(UTC))
+    return apply_retention(load_candidates(repository, refs, refuse), policy, datetime.now(timezone.utc))
 
 
 class _PruneRun:

@@ -6,7 +6,7 @@ has its own `cw_snapshot.errors` loaded, which lacks them, and imports today's m
 
 from __future__ import annotations
 
-from enum import StrEnum
+from cw_snapshot._system.str_enum import StrEnum
 
 
 class Retry(StrEnum):

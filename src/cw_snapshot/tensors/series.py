@@ -11,7 +11,7 @@ import os
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -257,7 +257,7 @@ class Series:
         }
         newest = ids[-1] if ids else None
         while True:
-            now = datetime.now(UTC)
+            now = datetime.now(timezone.utc)
             commit = Commit(
                 job=self.name,
                 snapshot=(newest := next_id(newest, now)),

@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -31,6 +31,9 @@ from cw_snapshot.torch._failures import wait_before_exit
 from cw_snapshot.torch._staging import Staging
 from cw_snapshot.torch._transformers import model_facts
 from cw_snapshot.torch._values import checked_local_tensor, dtype_name
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 MAX_FILES_SIZE = 128 << 20
 """The most bytes of all small files together."""
