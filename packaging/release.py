@@ -18,7 +18,7 @@ import wheels
 from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, progress, run, sha256, write
 
 FORMATS = {"bundle": formats.bundle, "deb": formats.deb, "rpm": formats.rpm, "image": formats.image}
-KINDS = ["wheel", *FORMATS]
+KINDS = ["wheel", "torch-wheel", *FORMATS]
 
 
 def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterator[Path]:
@@ -41,6 +41,11 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
     for arch in arches:
         if "wheel" in kinds:
             yield wheel(arch)
+        if "torch-wheel" in kinds:
+            progress(f"compiling the wheel of cw-snapshot-torch for {arch}")
+            library = wheels.build(arch, work / f"torch-{arch}", wheels.LIBRARY)
+            bundle.unpack(library, arch, library.parent / "site")
+            yield library
         for kind in filter(kinds.__contains__, FORMATS):
             content = root(arch)
             progress(f"packing the {kind} for {arch}")

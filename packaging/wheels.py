@@ -1,4 +1,4 @@
-"""Our wheel, with native parts that zig builds against an old glibc."""
+"""Our two wheels, with native parts that zig builds against an old glibc."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import inputs
 from workshop import CACHE, GLIBC, LOCKS, SOURCE, run, sha256, write
 
 ZIG = Path(sysconfig.get_path("platlib"), "ziglang")
+LIBRARY = SOURCE / "packaging/torch"
 LINKED_IN = {
     "musl": ("MIT", "lib/libc/musl/COPYRIGHT"),
     "libc++": ("Apache-2.0 WITH LLVM-exception", "lib/libcxx/LICENSE.TXT"),
@@ -30,7 +31,8 @@ def compiler(arch: str, work: Path, language: str = "cc") -> Path:
     return work / language
 
 
-def build(arch: str, out: Path) -> Path:
+def build(arch: str, out: Path, project: Path = SOURCE) -> Path:
+    """Build the wheel of `project`, which is SOURCE or LIBRARY, into the new folder `out`."""
     # Kept for the next build, unless the compiler or its options change.
     work = SOURCE / "build" / f"{arch}-{sha256(Path(__file__))[:8]}-{sha256(LOCKS / 'tools.txt')[:8]}"
     out.mkdir()
@@ -56,7 +58,7 @@ def build(arch: str, out: Path) -> Path:
         "CW_LICENCES": work / "licenses",
     }
     settings = {
-        "build-dir": str(work / "cmake"),
+        "build-dir": str(work / ("cmake" if project == SOURCE else "cmake-library")),
         "build.tool-args": "-k0",
         "cmake.build-type": "Release",
         "install.strip": "false",
@@ -64,5 +66,5 @@ def build(arch: str, out: Path) -> Path:
         **{f"cmake.define.{name}": str(value) for name, value in defines.items()},
     }
     environment = {name: os.environ[name] for name in ("PATH", "SOURCE_DATE_EPOCH")}  # no CFLAGS
-    run(sys.executable, "-I", "-c", _BUILD, out, settings, cwd=SOURCE, env=environment)
+    run(sys.executable, "-I", "-c", _BUILD, out, settings, cwd=project, env=environment)
     return next(out.glob("*.whl"))

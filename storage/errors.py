@@ -8,6 +8,9 @@ directory and a bucket alike.
 
 from __future__ import annotations
 
+from typing import Any
+
+from cw_snapshot._system.distribution import LIBRARY_ONLY
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 
@@ -370,6 +373,11 @@ class RepositoryNotFoundError(CwError):
 
     code = "repository-not-found"
     exit_code = ExitCode.NOT_FOUND
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+        if LIBRARY_ONLY:
+            self.fix = self.fix.replace("cw-snapshot repo init", "cw_snapshot.torch.init_repository(address)")
 
 
 class RepositoryExistsError(CwError):

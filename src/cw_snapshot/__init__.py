@@ -76,8 +76,17 @@ else:  # a type checker that saw __getattr__ would accept any name
 
         for module, names in _HOMES.items():
             if name in names:
+                if name not in __dir__():
+                    raise ImportError(
+                        f"cw_snapshot.{name} needs the full distribution, cw-snapshot. This Python has only "
+                        "cw-snapshot-torch, which offers cw_snapshot.torch. Fix: install cw-snapshot "
+                        "(docs/install.md); it needs Python 3.11 or newer.",
+                        name=__name__,
+                    )
                 return getattr(import_module(f"{__name__}.{module}"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        return __all__
+        from cw_snapshot._system.distribution import LIBRARY_ONLY
+
+        return [*_HOMES["errors"], *_HOMES["storage.errors"]] if LIBRARY_ONLY else __all__

@@ -22,7 +22,7 @@ from cw_snapshot.storage.pages import Bytes
 class ChecksumUnavailableError(CwError):
     """`checksum=crc64nvme` in the repository's address needs the package awscrt, 0.23.4 or newer.
 
-    Fix: `pip install 'cw-snapshot[crc64]'` on every node, or use `checksum=crc32`.
+    Fix: `pip install 'boto3[crt]'` on every node, or use `checksum=crc32`.
     """
 
     code = "checksum-unavailable"

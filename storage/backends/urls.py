@@ -6,25 +6,50 @@ import re
 from pathlib import Path
 
 from cw_snapshot._system.given_path import given_path
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import UnsupportedUrlError
 
-_ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
+_ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare", "probes")
 """Prefixes of the file names that a directory may already contain when a repository is created in it: hidden
 files, `lost+found`, and what an interrupted `repo init` leaves. Any other file makes `repo init` refuse.
 """
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
+_OLDEST_BOTO3 = (1, 36)
+
+
+class S3PackagesMissingError(CwError):
+    """A repository in S3 needs tenacity, and boto3 1.36 or newer: {what}.
+
+    Fix: install cw-snapshot-torch with its extra `s3`, or run `pip install 'boto3>=1.36' tenacity`.
+    """
+
+    code = "s3-packages-missing"
+    exit_code = ExitCode.USAGE
+
+
+def _require_s3_packages() -> None:
+    """Refuse unless the extra `s3` of cw-snapshot-torch is there. An image may have an older boto3."""
+    try:
+        import boto3
+        import tenacity  # noqa: F401
+    except ImportError as error:
+        raise S3PackagesMissingError(what=str(error)) from error
+    if tuple(map(int, boto3.__version__.split(".")[:2])) < _OLDEST_BOTO3:
+        raise S3PackagesMissingError(what=f"this Python has boto3 {boto3.__version__}")
 
 
 def _has_other_files(folder: Path) -> bool:
     """Return whether `folder` is not a repository yet and holds unrelated files, so that none should be
     created in it.
     """
-    if not folder.is_dir() or (folder / layout.CONFIG).exists():
+    config = folder / layout.CONFIG
+    if not folder.is_dir() or config.exists():
         return False
-    return any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
+    found = any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
+    return found and not config.exists()  # another process may have created the repository meanwhile
 
 
 def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool = False) -> Backend:
@@ -47,6 +72,7 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
             raise UnsupportedUrlError(url=text, what="the folder holds other files")
         return DirectoryBackend(folder, create=create)
     if scheme[1].lower() == "s3":
+        _require_s3_packages()
         from cw_snapshot.storage.backends.s3 import open_s3  # boto3 takes long to import
 
         return open_s3(text, known_to_work=known_to_work)

@@ -69,8 +69,10 @@ class PackCipher:
         """
         if self._cipher is None:
             target[:] = part
-        else:
+        elif hasattr(self._cipher, "encrypt_into"):
             self._cipher.encrypt_into(*self._aead_arguments(offset, part), target)
+        else:  # cw-snapshot-torch accepts a cryptography before 47
+            target[:] = self._cipher.encrypt(*self._aead_arguments(offset, part))
 
     def decrypt(self, part: Bytes, offset: int) -> Bytes:
         """Decrypt the chunk or footer that is stored at `offset`. Return `part` itself if the pack is not

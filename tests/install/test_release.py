@@ -123,7 +123,7 @@ def test_the_image(release: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("suite", "python"), [("bookworm", "3.11"), ("trixie", "3.13")])
 def test_the_wheel_leads_to_setup_criu(release: Path, tmp_path: Path, suite: str, python: str) -> None:
-    wheel = one(release, ".whl")
+    (wheel,) = release.glob(f"cw_snapshot-*{ARCH}.whl")
     assert wheel.name.endswith(f"-py3-none-manylinux_2_28_{ARCH}.whl")
     options = ["--only-binary=:all:", f"--python-version={python}", f"--dest={tmp_path}/given"]
     run(sys.executable, "-m", "pip", "download", *options, wheel)

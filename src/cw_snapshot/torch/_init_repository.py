@@ -1,0 +1,84 @@
+"""Creating a repository from the training script, for environments without the command."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import torch.distributed as dist
+
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository, _supports_conditional_writes
+from cw_snapshot.storage.errors import RepositoryExistsError
+from cw_snapshot.tensors.series import _keys
+
+_HEAD_START = 10.0
+"""The seconds for which the other ranks leave the creation to rank 0."""
+
+
+class CreationRaceError(CwError):
+    """The server of {store} ignores conditional writes, so processes that create a repository there at the
+    same time would overwrite each other's repository.
+
+    Fix: before the training starts, call `init_repository(address, alone=True)` in a single process.
+    """
+
+    code = "creation-race"
+    exit_code = ExitCode.REFUSED
+
+
+def init_repository(
+    repository: str | os.PathLike[str],
+    *,
+    key_file: str | os.PathLike[str] | None = None,
+    passphrase: str | None = None,
+    alone: bool = False,
+) -> None:
+    """Create a repository at a path or an `s3://` address, unless a repository is there already.
+
+    Any number of ranks may call this at the same time, with or without a process group. If a file system may
+    be missing, call this once by hand instead: a script would create an empty repository below the mount
+    point, and train from the start.
+
+    :param key_file, passphrase: as for a Writer, also from the environment. A key encrypts a new repository,
+        and must open an existing repository.
+    :param alone: promises that no other process creates this repository now. Only S3 servers without
+        conditional writes need that promise.
+    :raises CreationRaceError: the server needs `alone`.
+    """
+    if not isinstance(repository, str | os.PathLike):
+        raise UsageError(what=f"give a repository's path or URL, not {repository!r}")
+    keys = _keys(key_file, passphrase)
+    backend = open_backend(os.fspath(repository), create=True)
+    # The conditional write of the config decides a race. Waiting only saves requests, and the key objects
+    # that each loser would leave behind.
+    if not _appears(backend, 0 if alone or _is_first_rank() else _HEAD_START):
+        backend.check_writable()
+        if not alone and not _supports_conditional_writes(backend):
+            raise CreationRaceError(store=backend.location)
+        try:
+            Repository.init(backend, keys=keys)
+            return
+        except RepositoryExistsError:
+            if not _appears(backend, 0):  # the data of a repository that has lost its config
+                raise
+    Repository.open(backend, keys)
+
+
+def _is_first_rank() -> bool:
+    if dist.is_available() and dist.is_initialized():
+        return bool(dist.get_rank() == 0)
+    return os.getenv("RANK", "0") == "0"
+
+
+def _appears(backend: Backend, seconds: float) -> bool:
+    """Return whether the backend has a repository's config within `seconds`."""
+    deadline = time.monotonic() + seconds
+    while backend.head(layout.CONFIG) is None:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.25)
+    return True
