@@ -18,9 +18,9 @@ from cw_snapshot.torch._torch_versions import refuse_old_torch
 refuse_old_torch()
 warn_if_library_is_hidden()
 
+from cw_snapshot.tensors.creation import init_repository  # noqa: E402
 from cw_snapshot.torch._checkpoints import Reader, Writer  # noqa: E402
 from cw_snapshot.torch._follower import Follower, Update  # noqa: E402
-from cw_snapshot.torch._init_repository import init_repository  # noqa: E402
 from cw_snapshot.torch._publisher import Publisher  # noqa: E402
 
 __all__ = ["Follower", "Publisher", "Reader", "Update", "Writer", "init_repository"]

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import time
 
-import torch.distributed as dist
-
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
@@ -55,7 +53,8 @@ def init_repository(
     backend = open_backend(os.fspath(repository), create=True)
     # The conditional write of the config decides a race. Waiting only saves requests, and the key objects
     # that each loser would leave behind.
-    if not _appears(backend, 0 if alone or _is_first_rank() else _HEAD_START):
+    first = alone or os.getenv("RANK", "0") == "0"
+    if not _appears(backend, 0 if first else _HEAD_START):
         backend.check_writable()
         if not alone and not _supports_conditional_writes(backend):
             raise CreationRaceError(store=backend.location)
@@ -66,12 +65,6 @@ def init_repository(
             if not _appears(backend, 0):  # the data of a repository that has lost its config
                 raise
     Repository.open(backend, keys)
-
-
-def _is_first_rank() -> bool:
-    if dist.is_available() and dist.is_initialized():
-        return bool(dist.get_rank() == 0)
-    return os.getenv("RANK", "0") == "0"
 
 
 def _appears(backend: Backend, seconds: float) -> bool:
