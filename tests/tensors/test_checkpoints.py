@@ -20,7 +20,7 @@ CASES = Path(__file__).with_name("checkpoint_cases.py")
 
 def cases() -> Iterator[object]:
     for file in (
-        CASES.with_name(f"{kind}_cases.py") for kind in ("checkpoint", "hazard", "weights", "engine")
+        CASES.with_name(f"{kind}_cases.py") for kind in ("checkpoint", "hazard", "weights", "engine", "value")
     ):
         for function, slow, name in re.findall(r"(?m)^def ((slow_)?case_(\w+))", file.read_text()):
             yield pytest.param(f"{file.stem}:{function}", id=name, marks=[pytest.mark.slow] * bool(slow))

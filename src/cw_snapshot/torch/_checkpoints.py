@@ -9,10 +9,12 @@ from __future__ import annotations
 import io
 import os
 import threading
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, NamedTuple, NoReturn, Self
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
@@ -26,21 +28,27 @@ from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.tensors.entries import Entry
-from cw_snapshot.tensors.errors import LatestChangedError, NoEntryError, SaveMismatchError
+from cw_snapshot.tensors.errors import (
+    LatestChangedError,
+    NoEntryError,
+    SaveMismatchError,
+    UnsupportedValueError,
+)
 from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series, check_keep_last
 from cw_snapshot.tensors.streams import RankManifest, parsing
+from cw_snapshot.torch import _subclasses
 from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
 from cw_snapshot.torch._saves import SaveIdentity, SaveInProgress, StagedState, refuse_process_mode, saves
 from cw_snapshot.torch._staging import Staging, bytes_of, copyable, tensor_of
 from cw_snapshot.torch._turns import Turn
 from cw_snapshot.torch._values import (
     checked_local_tensor,
-    decode_value,
     dtype_name,
     dtype_named,
     encode_value,
+    pickled,
 )
 
 LOAD_BUFFER = 1 << 30
@@ -63,6 +71,8 @@ class _RankPart(NamedTuple):
 
     identity: SaveIdentity
     stored: RankManifest
+    subclasses: Mapping[str, list[str]]
+    """By key, the names of the inner tensors of each subclass of which the rank has stored a shard."""
 
 
 class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
@@ -113,7 +123,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
             saves().staging_for(turn).close()
         saves().staging.failures.raise_once()
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> Writer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -188,16 +198,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
                 what="A signal handler has used this Writer during a save: give the handler its own Writer."
             )
         self._current.written = True
-        tensors: dict[Piece, torch.Tensor] = {}
-        objects: dict[str, Any] = {}
-        for item in plan.items:
-            name = item.index.fqn
-            if about := item.tensor_data:
-                tensor = checked_local_tensor(name, planner.resolve_data(item))
-                box = (tuple(one) for one in (about.size, about.chunk.offsets, about.chunk.sizes))
-                tensors[Piece(name, dtype_name(tensor.dtype), *box)] = tensor
-            else:
-                objects[name] = encode_value(name, _object_of(item, planner))
+        tensors, objects, subclasses = _resolve(plan.items, planner)
         paths = plan.planner_data if isinstance(plan.planner_data, dict) else {}
         names = dict.fromkeys(item.index.fqn for item in plan.items)
         metadata = {"objects": objects, "paths": {name: list(paths[name]) for name in names if name in paths}}
@@ -206,7 +207,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
                 self._rank, _in_host_memory(tensors, saves().staging_for(held)), metadata
             )
         # With the result and not with the plan, which a planner may replace with one that it has cached.
-        part = _RankPart(identity, stored)
+        part = _RankPart(identity, stored, subclasses)
         return _completed([WriteResult(dcp_metadata.MetadataIndex(""), stored.stored_bytes, part)])
 
     def finish(self, metadata: Any, results: list[list[Any]]) -> None:
@@ -215,6 +216,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         if len(first_ranks) > 1:
             evidence = sorted(f"rank {rank}: {identity}" for identity, rank in first_ranks.items())
             raise SaveMismatchError(evidence=evidence[:5])
+        _check_subclasses(parts, metadata.state_dict_metadata)
         label = parts[0].identity.label
         commit = self._series.commit([part.stored for part in parts], label, self._keep_last)
         metadata.storage_meta = dcp_metadata.StorageMeta(checkpoint_id=label, save_id=commit.snapshot)
@@ -222,6 +224,46 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: _FilePath) -> bool:  # noqa: ARG003
         return True
+
+
+def _resolve(
+    items: Iterable[Any], planner: Any
+) -> tuple[dict[Piece, torch.Tensor], dict[str, Any], dict[str, list[str]]]:
+    """Return the rank's tensors, its encoded objects, and `_RankPart.subclasses`."""
+    tensors: dict[Piece, torch.Tensor] = {}
+    objects: dict[str, Any] = {}
+    subclasses: dict[str, list[str]] = {}
+    for item in items:
+        name, about = item.index.fqn, item.tensor_data
+        if not about:
+            objects[name] = encode_value(name, _object_of(item, planner))
+            continue
+        # With gradients, a DTensor gives a view of its shard, and a subclass's view may lose its context.
+        with torch.no_grad():
+            given = planner.resolve_data(item)
+        if flat := _subclasses.flatten(name, given):
+            description, pieces = _subclasses.stored_form(flat, item)
+            tensors.update(pieces)
+            subclasses[name] = [piece.name for piece in pieces]
+            if description:
+                objects[name] = description.encode()
+        else:
+            tensor = checked_local_tensor(name, given)
+            box = (tuple(one) for one in (about.size, about.chunk.offsets, about.chunk.sizes))
+            tensors[Piece(name, dtype_name(tensor.dtype), *box)] = tensor
+    return tensors, objects, subclasses
+
+
+def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> None:
+    """Refuse subclasses that no load could put together."""
+    for name, shards in Counter(name for part in parts for name in part.subclasses).items():
+        # torchao decides for each shard, by its size, whether to quantize it.
+        if shards != len(planned[name].chunks):
+            raise UnsupportedValueError(key=name, what="a tensor that is quantized on some ranks only")
+    for part in parts:
+        for name, inner in part.subclasses.items():
+            if taken := [one for one in inner if one in planned]:
+                raise UnsupportedValueError(key=name, what=f"an inner tensor named like the key {taken[0]}")
 
 
 def _object_of(item: Any, planner: Any) -> object:
@@ -324,16 +366,15 @@ class Reader(StorageReader):  # type: ignore[misc]
     def read_data(self, plan: Any, planner: Any) -> Any:
         entry, self._entry = self._entry, None
         assert entry and self._commit
-        for item in plan.items:
-            if item.type == LoadItemType.BYTE_IO:
-                with parsing(entry.name):
-                    value = decode_value(self._objects[item.storage_index.fqn])
-                # A planner takes only a pickle. This one is made here, of the few types that can be decoded.
-                torch.save(value, pickled := io.BytesIO())
-                pickled.seek(0)
-                planner.load_bytes(item, pickled)
+        # Whatever may be refused comes first, before the state is changed.
+        with parsing(entry.name):
+            objects = _plan_objects(plan.items, self._objects, entry, planner)
+        for item, file in objects.pickles:
+            planner.load_bytes(item, file)
         with self._series.reading(self._commit):
-            _read_tensors(entry, (item for item in plan.items if item.type != LoadItemType.BYTE_IO), planner)
+            _read_tensors(entry, _planned_targets(entry, plan.items, planner) + objects.inner, planner)
+            for item, description, pieces in objects.to_rebuild:
+                planner.load_bytes(item, _read_subclass(entry, description, pieces))
         return _completed(None)
 
     @classmethod
@@ -347,7 +388,74 @@ def _path(path: object) -> tuple[str | int, ...]:
     return tuple(path)
 
 
-def _read_tensors(entry: Entry, items: Iterable[Any], planner: Any) -> None:
+class _Target(NamedTuple):
+    """A piece to read, and the tensor into which it belongs."""
+
+    piece: Piece
+    resolve: Callable[[], torch.Tensor]
+    """Called as late as possible, since a planner may allocate the tensor."""
+    item: Any = None
+    """DCP's read item. None for an inner tensor of a subclass."""
+
+
+class _Objects(NamedTuple):
+    """How a load gets what DCP takes for objects. Tensor subclasses are among those."""
+
+    pickles: list[tuple[Any, io.BytesIO]]
+    inner: list[_Target]
+    to_rebuild: list[tuple[Any, _subclasses.Description, dict[str, Piece]]]
+
+
+def _plan_objects(items: Iterable[Any], stored: Mapping[str, Any], entry: Entry, planner: Any) -> _Objects:
+    objects = _Objects([], [], [])
+    for item in items:
+        name = item.storage_index.fqn
+        if item.type != LoadItemType.BYTE_IO:
+            continue
+        description = _subclasses.description_in(stored[name])
+        if description is None:
+            objects.pickles.append((item, pickled(stored[name])))
+            continue
+        if not hasattr(planner, "state_dict"):
+            raise UsageError(what=f"{name} is a tensor subclass: load it with DCP's DefaultLoadPlanner.")
+        target = planner.state_dict[item.dest_index.fqn]
+        if isinstance(target, torch.Tensor):
+            pieces = _subclasses.pieces_to_fill(name, description, entry.tensors, target)
+            objects.inner.extend(_Target(piece, tensor.detach) for piece, tensor in pieces.items())
+        else:
+            whole = _subclasses.pieces_to_rebuild(name, description, entry.tensors)
+            objects.to_rebuild.append((item, description, whole))
+    return objects
+
+
+def _planned_targets(entry: Entry, items: Iterable[Any], planner: Any) -> list[_Target]:
+    targets = []
+    for item in items:
+        if item.type != LoadItemType.BYTE_IO:
+            whole = entry.tensors[item.storage_index.fqn]
+            piece = replace(whole, offsets=tuple(item.storage_offsets), sizes=tuple(item.lengths))
+            targets.append(_Target(piece, partial(planner.resolve_tensor, item), item))
+    return targets
+
+
+def _read_subclass(
+    entry: Entry, description: _subclasses.Description, pieces: Mapping[str, Piece]
+) -> io.BytesIO:
+    """Return a new tensor of the subclass as a pickle, since a planner takes a new value in no other form."""
+    copies = 3  # the arrays, the pickle, and what the planner makes of the pickle
+    require_memory(copies * sum(piece.nbytes for piece in pieces.values()), "loading tensors")
+    arrays = {piece: np.empty(piece.nbytes, np.uint8) for piece in pieces.values()}
+    entry.read(arrays)
+    with parsing(entry.name):
+        inner = {
+            name: tensor_of(arrays[one], dtype_named(one.dtype), one.shape) for name, one in pieces.items()
+        }
+        torch.save(_subclasses.rebuild(description, inner), file := io.BytesIO())
+    file.seek(0)
+    return file
+
+
+def _read_tensors(entry: Entry, targets: Iterable[_Target], planner: Any) -> None:
     """Read into each target's own memory if possible, and otherwise through buffers, in batches."""
     wanted: dict[Piece, ByteArray] = {}
     batch: list[tuple[Any, torch.Tensor, Piece, bool]] = []
@@ -360,17 +468,16 @@ def _read_tensors(entry: Entry, items: Iterable[Any], planner: Any) -> None:
         for item, target, piece, in_place in batch:
             if not in_place:
                 _copy_into(target, tensor_of(wanted[piece], dtype_named(piece.dtype), piece.sizes))
-            planner.commit_tensor(item, target)
+            if item is not None:
+                planner.commit_tensor(item, target)
         for collection in (wanted, batch, storages):
             collection.clear()
 
-    for item in items:
-        whole = entry.tensors[item.storage_index.fqn]
-        piece = replace(whole, offsets=tuple(item.storage_offsets), sizes=tuple(item.lengths))
+    for piece, resolve, item in targets:
         if piece in wanted or (buffered and buffered + piece.nbytes > LOAD_BUFFER):
             read_batch()
             buffered = 0
-        target = planner.resolve_tensor(item).detach()
+        target = resolve().detach()
         # Of tied tensors only one: two threads must not decompress into the same memory.
         in_place = _has_layout(target, piece) and target.untyped_storage().data_ptr() not in storages
         if in_place:

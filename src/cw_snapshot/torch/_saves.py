@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 import threading
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, NoReturn
 
@@ -28,6 +28,7 @@ from cw_snapshot.tensors.layout import ByteArray
 from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
 from cw_snapshot.torch._failures import wait_before_exit
 from cw_snapshot.torch._staging import Staging, tensor_of
+from cw_snapshot.torch._subclasses import Flattened, flatten
 from cw_snapshot.torch._torch_versions import NEWEST, OLDEST
 from cw_snapshot.torch._turns import Turn, TurnQueue
 from cw_snapshot.torch._values import checked_local_tensor, decode_value, encode_value
@@ -237,6 +238,8 @@ def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
         }
         return lambda copies: _StagedShards.of(value, {at: build(copies) for at, build in shards.items()})
     if isinstance(value, torch.Tensor):
+        if flat := flatten(key, value):
+            return _capture_subclass(key, value, flat, tensors)
         local = _capture_tensor(key, value, tensors)
         if isinstance(value, DTensor):
             spec = value._spec
@@ -260,11 +263,24 @@ def _capture_tensor(key: str, given: torch.Tensor, tensors: dict[str, torch.Tens
     return lambda copies: tensor_of(copies[name], dtype, shape)
 
 
+def _capture_subclass(
+    key: str, given: torch.Tensor, flat: Flattened, tensors: dict[str, torch.Tensor]
+) -> _Build:
+    inner = {name: _capture_tensor(f"{key}.{name}", one, tensors) for name, one in flat.inner.items()}
+
+    def build(copies: Mapping[str, ByteArray]) -> torch.Tensor:
+        copied = replace(flat, inner={name: one(copies) for name, one in inner.items()})
+        # A rank has a single shard, at whichever offsets DCP finds.
+        return _StagedShards.of(given, defaultdict(lambda: copied))
+
+    return build
+
+
 class _StagedShards(torch.Tensor):  # type: ignore[misc]
-    """Copies of a ShardedTensor's shards, as DCP's planner asks for them. FSDP 1 saves such tensors."""
+    """Copies of the shards of a subclass or of FSDP 1's ShardedTensor, as DCP's planner asks for them."""
 
     @classmethod
-    def of(cls, original: Any, shards: Mapping[tuple[int, ...], torch.Tensor]) -> torch.Tensor:
+    def of(cls, original: Any, shards: Mapping[tuple[int, ...], Any]) -> torch.Tensor:
         staged = torch.empty(0).as_subclass(cls)
         staged.original, staged.shards = original, shards
         return staged
@@ -272,5 +288,5 @@ class _StagedShards(torch.Tensor):  # type: ignore[misc]
     def __create_write_items__(self, fqn: str, _: object) -> Any:
         return create_default_local_save_plan({fqn: self.original}, is_coordinator=False).items
 
-    def __get_tensor_shard__(self, index: Any) -> torch.Tensor:
+    def __get_tensor_shard__(self, index: Any) -> Any:
         return self.shards[tuple(index.offset)]

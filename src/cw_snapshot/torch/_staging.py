@@ -55,7 +55,9 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     parts = [getattr(tensor, name) for name in names]
     alike = [part for part in parts if (part.shape, part.dtype) == (tensor.shape, tensor.dtype)]
     # What else a wrapper holds may be a scale. torchao's for float8 training holds only caches and options.
-    only_marks = (len(parts) == 1 and not context) or type(tensor).__module__.startswith("torchao.")
+    module = type(tensor).__module__
+    is_quantized = module.startswith(("torchao.optim.", "torchao.quantization."))
+    only_marks = (len(parts) == 1 and not context) or (module.startswith("torchao.") and not is_quantized)
     return alike[0] if len(alike) == 1 and only_marks else tensor
 
 

@@ -11,7 +11,7 @@ import io
 import math
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from pathlib import PosixPath
 from types import SimpleNamespace
@@ -20,9 +20,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
+from torch.torch_version import TorchVersion
 
 from cw_snapshot.tensors.errors import UnsupportedValueError
 from cw_snapshot.tensors.layout import DTYPES
+from cw_snapshot.torch import _classes
+from cw_snapshot.torch._classes import UnstorableError
 from cw_snapshot.torch._staging import bytes_of, local_tensor, tensor_of
 
 _EXACT_INTEGERS = 1 << 53
@@ -32,10 +35,6 @@ _FACTORY_NAMES[None] = None
 _FACTORIES = {name: kind for kind, name in _FACTORY_NAMES.items()}
 _NUMPY_KINDS = "biufcmMSU"
 """All but objects and records."""
-
-
-class _Refusal(Exception):  # noqa: N818
-    """Says what has no encoding. The caller knows the key."""
 
 
 def dtype_name(dtype: torch.dtype) -> str:
@@ -54,7 +53,7 @@ def checked_local_tensor(key: str, tensor: torch.Tensor) -> torch.Tensor:
     :raises UnsupportedValueError: the shard's bytes are not all that there is to it.
     """
     local = local_tensor(tensor)
-    if what := _unsupported_sharding(tensor) or _unsupported(local):
+    if what := unsupported_sharding(tensor) or _unsupported(local):
         raise UnsupportedValueError(key=key, what=what)
     return local
 
@@ -66,21 +65,51 @@ def encode_value(key: str, value: object) -> Any:
     """
     try:
         return _encode(value)
-    except _Refusal as refusal:
+    except UnstorableError as refusal:
         raise UnsupportedValueError(key=key, what=str(refusal)) from None
     except RecursionError:
         raise UnsupportedValueError(key=key, what="a container that holds itself") from None
 
 
 def decode_value(encoded: Any) -> Any:
-    """Return the value that `encode_value` was given. Anything else raises ValueError."""
+    """Return the value that `encode_value` was given. Anything else raises ValueError.
+
+    :raises StoredClassError: the value's class is not imported, or has changed.
+    """
     try:
         return _decode(encoded)
     except (TypeError, LookupError, AttributeError, ArithmeticError, RuntimeError) as error:
         raise ValueError(f"{type(error).__name__}: {str(error)[:200]}") from error
 
 
-def _unsupported_sharding(tensor: torch.Tensor) -> str:
+def names_a_class(encoded: Any) -> bool:
+    """Return whether the value is or holds an enum, a named tuple or a dataclass."""
+    if type(encoded) is dict:
+        return any(tag in _NAMING_TAGS or names_a_class(parts) for tag, parts in encoded.items())
+    return type(encoded) is list and any(map(names_a_class, encoded))
+
+
+def pickled(encoded: Any) -> io.BytesIO:
+    """Return the value as DCP's planners take it: a pickle, made here of the types that can be decoded."""
+    value = decode_value(encoded)
+    # An ordinary pickle of such a value would call its class's `__new__` or `__setstate__`.
+    torch.save(_Decoded(encoded) if names_a_class(encoded) else value, file := io.BytesIO())
+    file.seek(0)
+    return file
+
+
+class _Decoded:
+    """Unpickles as the decoded value."""
+
+    def __init__(self, encoded: Any) -> None:
+        self._encoded = encoded
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return decode_value, (self._encoded,)
+
+
+def unsupported_sharding(tensor: torch.Tensor) -> str:
+    """Return why the tensor's shard does not stand for a box of the tensor, or ""."""
     if isinstance(tensor, DTensor):
         is_partial = any(placement.is_partial() for placement in tensor.placements)
         return "a DTensor of partial values, which are yet to be reduced" if is_partial else ""
@@ -114,9 +143,12 @@ def _encode(value: Any) -> Any:
         kind = torch.Tensor
     elif isinstance(value, np.generic):
         kind = np.generic
-    if kind not in _TAGS:
-        raise _Refusal(f"an object of the class {kind.__module__}.{kind.__qualname__}")
-    return {_TAGS[kind]: _encode(_TYPES[_TAGS[kind]].parts(value))}
+    tag = _TAGS.get(kind) or _classes.tag_of(kind)
+    if tag is None:
+        raise UnstorableError(f"an object of the class {_classes.class_name(kind)}")
+    parts = _TYPES[tag].parts(value)
+    _classes.check_keys(_TYPES[tag].keys(parts))
+    return {tag: _encode(parts)}
 
 
 def _decode(encoded: Any) -> Any:
@@ -124,8 +156,32 @@ def _decode(encoded: Any) -> Any:
         return [_decode(one) for one in encoded]
     if type(encoded) is dict:
         ((tag, parts),) = encoded.items()
-        return _TYPES[tag].build(_decode(parts))
+        form = _TYPES[tag]
+        decoded = _decode(parts)
+        if names_a_class(parts):
+            _check_depth(parts, form.depth)
+            _classes.check_keys(form.keys(decoded))
+        return form.build(decoded)
     return encoded
+
+
+def _check_depth(parts: Any, depth: int | None) -> None:
+    """Refuse an object where `build` expects a list or a number. `build` would call the object's methods."""
+    if depth is None or (depth and type(parts) is dict):
+        raise ValueError("a value stands where its container's structure belongs")
+    if depth and type(parts) is list:
+        for one in parts:
+            _check_depth(one, depth - 1)
+
+
+def _firsts(pairs: list[Any]) -> list[Any]:
+    return [key for key, _ in pairs]
+
+
+def _attributes(fields: Any) -> dict[str, Any]:
+    if type(fields) is not dict or not all(type(name) is str for name in fields):
+        raise ValueError("a namespace's attributes are not a dict of names")
+    return fields
 
 
 def _text(data: Any) -> str:
@@ -142,13 +198,13 @@ def _pairs(mapping: Any) -> list[Any]:
 
 def _defaultdict_parts(value: defaultdict[Any, Any]) -> list[Any]:
     if value.default_factory not in _FACTORY_NAMES:
-        raise _Refusal(f"a defaultdict of {value.default_factory}")
+        raise UnstorableError(f"a defaultdict of {value.default_factory}")
     return [_FACTORY_NAMES[value.default_factory], _pairs(value)]
 
 
 def _array_parts(array: Any) -> list[Any]:
     if array.dtype.kind not in _NUMPY_KINDS:
-        raise _Refusal(f"a numpy array of {array.dtype}")
+        raise UnstorableError(f"a numpy array of {array.dtype}")
     array = np.asarray(array)
     return [array.dtype.str, list(array.shape), _text(array.tobytes())]
 
@@ -162,7 +218,7 @@ def _array(parts: list[Any]) -> Any:
 
 def _tensor_parts(tensor: torch.Tensor) -> list[Any]:
     if what := _unsupported(tensor):
-        raise _Refusal(what)
+        raise UnstorableError(what)
     return [dtype_name(tensor.dtype), list(tensor.shape), _text(bytes_of(tensor.cpu()))]
 
 
@@ -175,10 +231,15 @@ def _tensor(parts: list[Any]) -> torch.Tensor:
 
 
 class _ValueType(NamedTuple):
-    kind: type
+    kind: type | None
+    """None if the parts name the class."""
     parts: Callable[[Any], Any]
     """Takes a value apart into simpler ones."""
     build: Callable[[Any], Any]
+    depth: int | None = None
+    """How many lists of the parts enclose the values that a container holds. None for other types."""
+    keys: Callable[[Any], Iterable[Any]] = lambda _: ()
+    """Gives those of the parts that `build` hashes."""
 
 
 _TYPES = {
@@ -190,23 +251,29 @@ _TYPES = {
     "BytesIO": _ValueType(
         io.BytesIO, lambda file: _text(file.getvalue()), lambda text: io.BytesIO(_data(text))
     ),
-    "tuple": _ValueType(tuple, list, tuple),
-    "set": _ValueType(set, list, set),
-    "frozenset": _ValueType(frozenset, list, frozenset),
+    "tuple": _ValueType(tuple, list, tuple, 1),
+    "set": _ValueType(set, list, set, 1, iter),
+    "frozenset": _ValueType(frozenset, list, frozenset, 1, iter),
     "range": _ValueType(
         range, lambda value: [value.start, value.stop, value.step], lambda parts: range(*parts)
     ),
     "deque": _ValueType(
-        deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1])
+        deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1]), 2
     ),
-    "dict": _ValueType(dict, _pairs, dict),
-    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict),
-    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs))),
+    "dict": _ValueType(dict, _pairs, dict, 2, _firsts),
+    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict, 2, _firsts),
+    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs)), 2, _firsts),
     "defaultdict": _ValueType(
-        defaultdict, _defaultdict_parts, lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1])
+        defaultdict,
+        _defaultdict_parts,
+        lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1]),
+        3,
+        lambda parts: _firsts(parts[1]),
     ),
-    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**fields)),
-    "SimpleNamespace": _ValueType(SimpleNamespace, vars, lambda fields: SimpleNamespace(**fields)),
+    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**_attributes(fields)), 0),
+    "SimpleNamespace": _ValueType(
+        SimpleNamespace, vars, lambda fields: SimpleNamespace(**_attributes(fields)), 0
+    ),
     "Path": _ValueType(PosixPath, str, PosixPath),
     "datetime": _ValueType(datetime, datetime.isoformat, datetime.fromisoformat),
     "timedelta": _ValueType(
@@ -220,5 +287,10 @@ _TYPES = {
     "torch.Size": _ValueType(torch.Size, list, torch.Size),
     "torch.dtype": _ValueType(torch.dtype, dtype_name, dtype_named),
     "torch.device": _ValueType(torch.device, str, torch.device),
+    "TorchVersion": _ValueType(TorchVersion, str, TorchVersion),
+    "enum": _ValueType(None, _classes.enum_parts, _classes.build_enum, 1),
+    "namedtuple": _ValueType(None, _classes.namedtuple_parts, _classes.build_namedtuple, 2),
+    "dataclass": _ValueType(None, _classes.dataclass_parts, _classes.build_dataclass, 3),
 }
-_TAGS = {one.kind: tag for tag, one in _TYPES.items()}
+_TAGS = {one.kind: tag for tag, one in _TYPES.items() if one.kind}
+_NAMING_TAGS = {tag for tag, one in _TYPES.items() if not one.kind}

@@ -1,0 +1,230 @@
+"""Enums, named tuples and dataclasses: values whose class a checkpoint names.
+
+Whoever can write to a repository chooses these names. So a class is taken only from a module that is imported
+already, and a value is built without the class's own code. A value that could not be built in this way is
+refused when it is saved.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import sys
+from collections.abc import Iterable
+from inspect import getattr_static, isabstract
+from types import MemberDescriptorType
+from typing import Any
+
+from cw_snapshot.errors import CwError, ExitCode
+
+_PLAIN_HASHERS = (object, int, float, str, bytes, tuple, enum.Enum)
+
+
+class StoredClassError(CwError):
+    """The checkpoint has a value of the class {name}, but {what}.
+
+    Fix: import the module {module} before the load, and define the class there as it was at the save. A load
+    imports nothing, because an import runs code.
+    """
+
+    code = "stored-class"
+    exit_code = ExitCode.REFUSED
+
+
+class UnstorableError(ValueError):
+    """Says what has no encoding. The caller knows the key."""
+
+
+def class_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def imported_class(module: str, qualname: str) -> Any:
+    """Return the class.
+
+    :raises StoredClassError: no imported module has the class.
+    """
+    if type(module) is not str or type(qualname) is not str:
+        raise ValueError("a class's name is not text")
+    if (found := _look_up(module, qualname)) is None:
+        raise _unfit(module, qualname, "this process has not imported that class")
+    return found
+
+
+def tag_of(kind: type) -> str | None:
+    """Return "enum", "namedtuple" or "dataclass". None for another class."""
+    if issubclass(kind, enum.Enum):
+        return "enum"
+    if issubclass(kind, tuple):
+        return "namedtuple" if type(getattr_static(kind, "_fields", None)) is tuple else None
+    return "dataclass" if type(getattr_static(kind, "__dataclass_fields__", None)) is dict else None
+
+
+def check_keys(keys: Iterable[Any]) -> None:
+    """Refuse the keys of a dict or set if inserting them would call a class's own methods."""
+    for key in keys:
+        kind = type(key)
+        if tag_of(kind) and not all(_is_plain(kind, method) for method in ("__hash__", "__eq__")):
+            raise UnstorableError(f"a {class_name(kind)} as a key or in a set")
+        if issubclass(kind, tuple):
+            check_keys(tuple.__iter__(key))
+
+
+def enum_parts(member: Any) -> list[Any]:
+    kind = type(member)
+    # A combination of flags has a name such as "A|B", or None.
+    is_named = kind.__members__.get(member._name_) is member
+    if not is_named and not _combines(kind):
+        raise UnstorableError(f"a value of {class_name(kind)} that is not among the enum's members")
+    return [*_address(kind), member._name_ if is_named else None, member._value_]
+
+
+def build_enum(parts: list[Any]) -> Any:
+    module, qualname, name, value = parts
+    kind = _class_with_tag(module, qualname, "enum")
+    if type(name) is str:
+        member = getattr_static(kind, "_member_map_").get(name)
+    elif name is None and type(value) is int and _combines(kind):
+        member = _combination(kind, value)
+    else:
+        raise _unfit(module, qualname, "that class is no enum of flags here")
+    # The types come first, so that the checkpoint can't choose whose `__eq__` is called.
+    if type(member) is not kind or not _is_same(member._value_, value):
+        raise _unfit(module, qualname, f"that enum has no member {name!r:.80} with the stored value here")
+    return member
+
+
+def namedtuple_parts(value: Any) -> list[Any]:
+    kind = type(value)
+    _refuse_losses(value, ())
+    return [*_address(kind), list(kind._fields), list(tuple.__iter__(value))]
+
+
+def build_namedtuple(parts: list[Any]) -> Any:
+    module, qualname, names, values = parts
+    kind = _class_with_tag(module, qualname, "namedtuple")
+    _require_fields(module, qualname, names, getattr_static(kind, "_fields"))
+    if len(values) != len(names):
+        raise ValueError("a named tuple has not one value for each field")
+    return tuple.__new__(kind, values)
+
+
+def dataclass_parts(value: Any) -> list[Any]:
+    kind = type(value)
+    names = _field_names(kind)
+    _refuse_losses(value, names)
+    if unset := [name for name in names if not hasattr(value, name)]:
+        raise UnstorableError(f"a {class_name(kind)} whose field {unset[0]} is not set")
+    return [*_address(kind), [[name, getattr(value, name)] for name in names]]
+
+
+def build_dataclass(parts: list[Any]) -> Any:
+    module, qualname, pairs = parts
+    kind = _class_with_tag(module, qualname, "dataclass")
+    _require_fields(module, qualname, [name for name, _ in pairs], _field_names(kind))
+    value = object.__new__(kind)
+    for name, field in pairs:
+        object.__setattr__(value, name, field)
+    return value
+
+
+def _look_up(module: str, qualname: str) -> type | None:
+    found: Any = sys.modules.get(module)
+    for name in qualname.split("."):
+        # `getattr` would make a lazy module, such as transformers, import the name.
+        found = None if found is None else getattr_static(found, name, None)
+        if not issubclass(type(found), type):
+            return None
+    kind: type = found
+    return kind
+
+
+def _address(kind: type) -> list[str]:
+    if _look_up(kind.__module__, kind.__qualname__) is not kind:
+        raise UnstorableError(f"a {class_name(kind)}, whose class a load could not find under that name")
+    if what := _needs_own_code(kind):
+        raise UnstorableError(f"a {class_name(kind)}, whose class {what}")
+    return [kind.__module__, kind.__qualname__]
+
+
+def _class_with_tag(module: str, qualname: str, tag: str) -> Any:
+    kind = imported_class(module, qualname)
+    if tag_of(kind) != tag:
+        raise _unfit(module, qualname, f"that class is no {tag} here")
+    if what := _needs_own_code(kind):
+        raise _unfit(module, qualname, f"that class {what}")
+    return kind
+
+
+def _needs_own_code(kind: type) -> str:
+    """Return why a value of the class can't be built and dropped without the class's code, or ""."""
+    if getattr_static(kind, "__del__", None):
+        return "has a __del__ method"
+    if tag_of(kind) != "dataclass":
+        return ""
+    if isabstract(kind):
+        return "is abstract"
+    # A base class in C, such as dict, holds state that is in no field.
+    if any(type(vars(base).get("__new__")) is type(object.__new__) for base in kind.__mro__[:-1]):
+        return "extends a built-in type"
+    for name in _field_names(kind):
+        attribute = type(getattr_static(kind, name, None))
+        if attribute is not MemberDescriptorType and hasattr(attribute, "__set__"):
+            return f"sets the field {name} through a descriptor"
+    return ""
+
+
+def _refuse_losses(value: Any, fields: Iterable[str]) -> None:
+    """Refuse attributes that are no fields. `__post_init__` may have set them, which a load skips."""
+    kind = type(value)
+    slots = (
+        name
+        for base in kind.__mro__
+        for name, attribute in vars(base).items()
+        if type(attribute) is MemberDescriptorType and hasattr(value, name)
+    )
+    if others := sorted({*getattr(value, "__dict__", ()), *slots} - {*fields}):
+        raise UnstorableError(f"a {class_name(kind)} with the attribute {others[0]}, which is no field")
+
+
+def _field_names(kind: Any) -> list[str]:
+    return [field.name for field in dataclasses.fields(kind)]
+
+
+def _require_fields(module: str, qualname: str, stored: list[Any], here: Iterable[str]) -> None:
+    if type(stored) is not list or not all(type(name) is str for name in stored):
+        raise ValueError("a field's name is not text")
+    if stored != list(here):
+        raise _unfit(module, qualname, f"that class has the fields {list(here)} here, not {stored!s:.200}")
+
+
+def _combines(kind: type) -> bool:
+    return issubclass(kind, enum.Flag) and getattr_static(kind, "_member_type_") in (object, int)
+
+
+def _combination(kind: Any, value: int) -> Any:
+    """Return the flags, or None. This calls the standard library's `_missing_`, and not the class's own."""
+    base: Any = enum.IntFlag if issubclass(kind, enum.IntFlag) else enum.Flag
+    try:
+        return base._missing_.__func__(kind, value)
+    except ValueError:
+        return None
+
+
+def _is_same(own: Any, stored: Any) -> bool:
+    if type(own) is not type(stored):
+        return False
+    if type(own) in (tuple, list):
+        return len(own) == len(stored) and all(map(_is_same, own, stored))
+    if type(own) in (bool, int, str, bytes):
+        return bool(own == stored)
+    # Comparing other values could call their code. The member's name decides for those.
+    return type(own) is not float or repr(own) == repr(stored)
+
+
+def _is_plain(kind: type, method: str) -> bool:
+    return next(base for base in kind.__mro__ if method in vars(base)) in _PLAIN_HASHERS
+
+
+def _unfit(module: str, qualname: str, what: str) -> StoredClassError:
+    return StoredClassError(name=f"{module:.200}.{qualname:.200}", module=f"{module:.200}", what=what)

@@ -1,0 +1,234 @@
+"""Tensor subclasses that wrap other tensors, such as torchao's quantized optimizer state.
+
+`__tensor_flatten__` gives the inner tensors, which are stored as ordinary pieces, and a context, which is
+stored in a description (docs/internals/tensors.md). The protocol does not say how the inner tensors of shards
+make up those of the whole. So shards are stored only for the classes in `_BLOCKWISE`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
+from cw_snapshot.tensors.layout import Piece, Shape
+from cw_snapshot.torch._classes import UnstorableError, class_name, imported_class
+from cw_snapshot.torch._staging import local_tensor
+from cw_snapshot.torch._values import (
+    checked_local_tensor,
+    decode_value,
+    dtype_name,
+    encode_value,
+    names_a_class,
+    unsupported_sharding,
+)
+
+_TAG = "subclass"
+_BLOCKWISE = {
+    "torchao.optim.subclass_8bit.OptimState8bit",
+    "torchao.optim.subclass_4bit.OptimState4bit",
+    "torchao.optim.subclass_fp8.OptimStateFp8",
+}
+"""Their `codes` and `scale` follow the elements in C order, and `qmap` is the same in all shards."""
+_BY_BLOCK = ("codes", "scale")
+_TABLE = "qmap"
+
+
+class Description(NamedTuple):
+    """A stored subclass, as a whole tensor."""
+
+    module: str
+    qualname: str
+    dtype: str
+    shape: list[int]
+    context: Any
+    """Encoded."""
+    inner: list[list[str]]
+    """Pairs of an attribute and the name of its stored tensor."""
+
+    @property
+    def kind(self) -> str:
+        return f"{self.module}.{self.qualname}"
+
+    def encode(self) -> dict[str, Any]:
+        return {_TAG: list(self)}
+
+
+@dataclass(frozen=True)
+class Flattened:
+    """A subclass, or a rank's shard of a subclass, taken apart."""
+
+    kind: type
+    dtype: str
+    sizes: Shape
+    context: Any
+    """Encoded."""
+    inner: Mapping[str, torch.Tensor]
+
+    def describe(self, name: str, shape: Shape) -> Description:
+        """Return the description of the whole tensor, which has this name and shape."""
+        context = self.context
+        if class_name(self.kind) in _BLOCKWISE:
+            # The context of 4-bit state has the shard's shape.
+            whole = [
+                torch.Size(shape) if isinstance(one, tuple | list) else one for one in decode_value(context)
+            ]
+            context = encode_value(name, whole)
+        inner = [[attribute, f"{name}.{attribute}"] for attribute in self.inner]
+        return Description(self.kind.__module__, self.kind.__qualname__, self.dtype, [*shape], context, inner)
+
+    def pieces(self, name: str, shape: Shape, offsets: Shape) -> dict[Piece, torch.Tensor]:
+        """Return each inner tensor as a piece of the whole's inner tensor. The shard begins at `offsets`.
+
+        :raises UnstorableError: that is not known for this shard.
+        """
+        pieces = {}
+        for attribute, tensor in self.inner.items():
+            piece = Piece.of_whole(f"{name}.{attribute}", dtype_name(tensor.dtype), tensor.shape)
+            if self.sizes != shape:
+                self._require_rows(shape)
+                piece = piece if attribute == _TABLE else self._among_rows(piece, shape[0], offsets[0])
+            pieces[piece] = tensor
+        return pieces
+
+    def _require_rows(self, shape: Shape) -> None:
+        if class_name(self.kind) not in _BLOCKWISE or not {*self.inner} <= {*_BY_BLOCK, _TABLE}:
+            raise UnstorableError(f"a sharded tensor of the class {self.kind.__name__}")
+        if self.sizes[1:] != shape[1:]:
+            raise UnstorableError(
+                "block-quantized state that is sharded along another dimension than the first"
+            )
+
+    def _among_rows(self, piece: Piece, rows: int, first_row: int) -> Piece:
+        length, uneven_end = divmod(piece.sizes[0] * rows, self.sizes[0])
+        start, uneven_start = divmod(piece.sizes[0] * first_row, self.sizes[0])
+        if uneven_start or uneven_end:
+            raise UnstorableError("block-quantized state whose shards don't all end with a block")
+        return replace(piece, shape=(length, *piece.shape[1:]), offsets=(start, *piece.offsets[1:]))
+
+
+def flatten(key: str, given: Any) -> Flattened | None:
+    """Take apart a subclass, or this rank's shard of a DTensor around a subclass. None for anything else.
+
+    :raises UnsupportedValueError: its context or an inner tensor can't be stored.
+    """
+    if isinstance(given, Flattened):
+        return given
+    local = local_tensor(given) if isinstance(given, torch.Tensor) else None
+    if local is None or not hasattr(local, "__tensor_unflatten__") or hasattr(local, "trigger_wait"):
+        return None
+    # A subclass with an address has elements of its own, which its inner tensors don't show.
+    if isinstance(local, DTensor) or local.data_ptr() or unsupported_sharding(given):
+        return None
+    attributes, context = local.__tensor_flatten__()
+    inner = {}
+    for attribute in attributes:
+        tensor = getattr(local, attribute)
+        if not isinstance(tensor, torch.Tensor) or isinstance(tensor, DTensor):
+            raise UnsupportedValueError(key=f"{key}.{attribute}", what=f"a {class_name(type(tensor))}")
+        inner[attribute] = checked_local_tensor(f"{key}.{attribute}", tensor)
+    encoded = encode_value(key, context)
+    return Flattened(type(local), dtype_name(local.dtype), tuple(local.shape), encoded, inner)
+
+
+def stored_form(flat: Flattened, item: Any) -> tuple[Description | None, dict[Piece, torch.Tensor]]:
+    """Return what the rank stores for DCP's write item. The first shard stores what all shards share."""
+    name, shape, offsets = item.index.fqn, tuple(item.tensor_data.size), tuple(item.tensor_data.chunk.offsets)
+    try:
+        if flat.sizes != tuple(item.tensor_data.chunk.sizes):
+            raise UnstorableError(f"a {flat.kind.__name__} that has not the shape for which DCP plans")
+        pieces = flat.pieces(name, shape, offsets)
+    except UnstorableError as error:
+        raise UnsupportedValueError(key=name, what=str(error)) from None
+    if any(offsets):
+        return None, {piece: one for piece, one in pieces.items() if piece.name != f"{name}.{_TABLE}"}
+    return flat.describe(name, shape), pieces
+
+
+def description_in(encoded: Any) -> Description | None:
+    """Return the description if this stored object is one. A malformed one raises ValueError."""
+    if type(encoded) is not dict or list(encoded) != [_TAG]:
+        return None
+    if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(Description._fields):
+        raise ValueError("a tensor subclass is not described by six parts")
+    found = Description(*encoded[_TAG])
+    pairs = _is_list_of(list, found.inner) and all(
+        _is_list_of(str, one) and len(one) == 2 for one in found.inner
+    )
+    if not (pairs and _is_list_of(str, list(found[:3])) and _is_list_of(int, found.shape)):
+        raise ValueError("a part of a tensor subclass's description has the wrong type")
+    return found
+
+
+def pieces_to_fill(
+    name: str, stored: Description, tensors: Mapping[str, Piece], target: torch.Tensor
+) -> dict[Piece, torch.Tensor]:
+    """Return the inner tensors of `target`, by the stored pieces that belong into them.
+
+    :raises TensorMismatchError: those pieces would not make `target` the stored tensor.
+    """
+    shape = tuple(target.shape)
+    flat = flatten(name, target)
+    here = flat and flat.describe(name, shape)
+    if flat is None or here is None or _essence(here) != _essence(stored):
+        found = here or f"a {type(local_tensor(target)).__name__} of the shape {list(shape)}"
+        raise _mismatch(name, stored, found)
+    offsets = (0,) * len(shape)
+    if isinstance(target, DTensor):
+        offsets = tuple(target.__create_chunk_list__()[0].offsets)
+    try:
+        pieces = flat.pieces(name, shape, offsets)
+    except UnstorableError as error:
+        raise _mismatch(name, stored, error) from None
+    for piece in pieces:
+        if tensors.get(piece.name) != piece.whole:
+            raise _mismatch(name, tensors.get(piece.name), piece.whole)
+    return pieces
+
+
+def pieces_to_rebuild(name: str, stored: Description, tensors: Mapping[str, Piece]) -> dict[str, Piece]:
+    """Return the inner tensors by attribute, for a load whose state has no tensor to fill."""
+    # `__tensor_unflatten__` is the class's own code, so the checkpoint must not choose any class it likes.
+    if stored.kind not in _BLOCKWISE or names_a_class(stored.context):
+        raise _mismatch(name, stored, "no tensor")
+    imported_class(stored.module, stored.qualname)
+    if not all(tensor in tensors for _, tensor in stored.inner):
+        raise ValueError(f"an inner tensor of {name[:200]!r} is missing")
+    return {attribute: tensors[tensor] for attribute, tensor in stored.inner}
+
+
+def rebuild(stored: Description, inner: Mapping[str, torch.Tensor]) -> torch.Tensor:
+    """Return the subclass around the tensors that `pieces_to_rebuild` has named."""
+    kind = imported_class(stored.module, stored.qualname)
+    strides = [math.prod(stored.shape[at + 1 :]) for at in range(len(stored.shape))]
+    try:
+        return kind.__tensor_unflatten__(inner, decode_value(stored.context), stored.shape, strides)
+    except (AssertionError, TypeError, LookupError, ArithmeticError, RuntimeError) as error:
+        raise ValueError(f"{stored.kind} does not take its stored parts: {error!r:.200}") from error
+
+
+def _is_list_of(kind: type, value: Any) -> bool:
+    return type(value) is list and all(type(one) is kind for one in value)
+
+
+def _essence(description: Description) -> Description:
+    """Leave out the dtype that blockwise state only appears to have, which torchao's views change."""
+    if description.kind not in _BLOCKWISE or type(description.context) is not list:
+        return description
+    context = [one for one in description.context if not (type(one) is dict and "torch.dtype" in one)]
+    return description._replace(dtype="", context=context)
+
+
+def _mismatch(name: str, stored: object, found: object) -> TensorMismatchError:
+    return TensorMismatchError(
+        what=f"the state's {name}, which was saved as a tensor subclass",
+        fix="load into tensors of the saved class and settings. For quantized optimizer state, use the saved "
+        "optimizer and block size, and a number of ranks at which each shard is quantized as at the save. The "
+        "number of ranks that saved the state always fits.",
+        evidence=[f"stored: {stored!s:.400}", f"in the state: {found!s:.400}"],
+    )
