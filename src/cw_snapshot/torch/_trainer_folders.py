@@ -1,0 +1,144 @@
+"""The Hugging Face Trainer's `checkpoint-N` folders, and which entries they stand for.
+
+The repository alone says which checkpoints exist: a node may have lost its output_dir, or have an old one.
+A folder has a note from its first moment, the small files of the Trainer and its subclasses, and a pointer
+once the entry is durable. A folder without the note is the Trainer's own checkpoint, and is never changed.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shutil
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.tensors.series import Series
+from cw_snapshot.torch._adapters import decode_pointer, encode_pointer
+
+STATE_FILE = "trainer_state.json"
+_NOTE = "cw-snapshot.txt"
+_NOTE_TEXT = (
+    "This checkpoint's tensors are in a cw-snapshot repository. cw-snapshot.json names them once they are\n"
+    "durable. `cw-snapshot checkpoint export` writes a folder for from_pretrained.\n"
+)
+_POINTER = "cw-snapshot.json"
+_POINTER_SCHEMA = "cw-snapshot/transformers/1"
+_LABEL = re.compile(r"checkpoint-([0-9]+)")
+_MOST_FILE_BYTES = 16 << 20
+"""For the files of subclasses. They are stored in a manifest, which each rank of a load reads."""
+
+
+def step_of(label: str) -> int | None:
+    found = _LABEL.fullmatch(label)
+    return int(found[1]) if found else None
+
+
+def is_stock(folder: Path) -> bool:
+    """Return whether the Trainer has saved this checkpoint by itself."""
+    return (folder / STATE_FILE).is_file() and not (folder / _NOTE).exists()
+
+
+def newest_stock(output_dir: Path) -> Path | None:
+    steps = {step_of(one.name): one for one in output_dir.glob("checkpoint-*") if is_stock(one)}
+    newest = max((step for step in steps if step is not None), default=None)
+    return None if newest is None else steps[newest]
+
+
+def create(folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / _NOTE).write_text(_NOTE_TEXT)
+
+
+def remove(folder: Path) -> None:
+    """Remove a folder of ours. Ranks that share it may do so at the same time."""
+    if (folder / _NOTE).exists():
+        # First, since the folder would pass for the Trainer's own if it had this file and no note.
+        (folder / STATE_FILE).unlink(missing_ok=True)
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_all_but(output_dir: Path, labels: Collection[str | None]) -> None:
+    for folder in output_dir.glob("checkpoint-*"):
+        if step_of(folder.name) is not None and folder.name not in labels:
+            remove(folder)
+
+
+def write_pointer(folder: Path, ref: SnapshotRef) -> None:
+    part = folder / f".{_POINTER}.{secrets.token_hex(4)}"
+    with suppress(FileNotFoundError):  # somebody has removed the folder; the entry counts
+        part.write_bytes(encode_pointer(_POINTER_SCHEMA, ref))
+        part.replace(folder / _POINTER)
+
+
+def read_pointer(folder: Path) -> SnapshotRef | None:
+    try:
+        return decode_pointer((folder / _POINTER).read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (ValueError, LookupError, TypeError) as error:
+        raise UsageError(
+            what=f"{folder / _POINTER} is damaged. Resume from an id that `cw-snapshot list` shows."
+        ) from error
+
+
+def read_files(folder: Path, *, with_state: bool) -> tuple[tuple[str, bytes], ...]:
+    """Return the files that the Trainer and its subclasses have written, by their paths in the folder."""
+    paths = {one.relative_to(folder).as_posix(): one for one in sorted(folder.rglob("*")) if one.is_file()}
+    others = {name: path for name, path in paths.items() if name not in (_NOTE, STATE_FILE)}
+    if sum(path.stat().st_size for path in others.values()) > _MOST_FILE_BYTES:
+        raise UsageError(
+            what=f"The Trainer's subclass has written more than {_MOST_FILE_BYTES >> 20} MiB into {folder}: "
+            f"{', '.join(list(others)[:5])}. Only smaller files are stored with a checkpoint. Keep large "
+            "tensors in the model's or the optimizer's state_dict."
+        )
+    if with_state:
+        others[STATE_FILE] = folder / STATE_FILE
+    return tuple((name, path.read_bytes()) for name, path in others.items())
+
+
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    for name, data in files.items():
+        if name.startswith("/") or ".." in PurePosixPath(name).parts:
+            raise UsageError(what=f"The checkpoint names a file outside its folder: {name[:200]!r}.")
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+
+
+class Rotation:
+    """`save_total_limit` for a series. Only durable entries count, and none that is marked as bad."""
+
+    def __init__(self, series: Series) -> None:
+        self._series = series
+        self._labels: dict[str, str] = {}
+        """By id, so that each commit is read once."""
+
+    def entries(self) -> dict[str, str]:
+        """Return the label of each of the Trainer's entries by id, oldest first."""
+        series = self._series
+        ids = series.ids()
+        for found in series.newest_first([one for one in ids if one not in self._labels]):
+            if isinstance(found, Commit):
+                self._labels[found.snapshot] = str(found.summary.get("label"))
+        bad = {ref.snapshot for ref in bad_snapshots(series.repository, series.name)}
+        labels = {one: self._labels.get(one, "") for one in ids if one not in bad}
+        return {one: label for one, label in labels.items() if step_of(label) is not None}
+
+
+def kept(entries: Mapping[str, str], limit: int | None, best: str | None) -> dict[str, str]:
+    """Return the ids to keep by label. The newest and the best always stay, as with the Trainer's folders.
+
+    A later save under a label replaces the earlier one.
+    """
+    newest_first: dict[str, str] = {}
+    for id_, label in reversed(list(entries.items())):
+        newest_first.setdefault(label, id_)
+    if not limit or limit < 0:
+        return newest_first
+    protected = [label for at, label in enumerate(newest_first) if at == 0 or label == best]
+    others = [label for label in newest_first if label not in protected]
+    return {label: newest_first[label] for label in protected + others[: max(limit - len(protected), 0)]}

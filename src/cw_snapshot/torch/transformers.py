@@ -1,0 +1,309 @@
+"""Checkpoints of the Hugging Face Trainer and of TRL's trainers in a repository (docs/guides/checkpoints.md).
+
+Rank 0 decides which checkpoint a path means, and tells the other ranks: they may see another output_dir.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.tensors.series import RepositoryLike, Series
+from cw_snapshot.torch import _trainer_folders as folders
+from cw_snapshot.torch._adapters import saved_id, start_save
+from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._trainer_hooks import adapt
+from cw_snapshot.torch._trainer_state import StateCapture, StoredCheckpoint
+from cw_snapshot.torch._trainer_support import UnsupportedTrainerError, refuse_unsupported
+
+__all__ = ["TrainerCheckpoints"]
+
+_FilePath = str | os.PathLike[str]
+_Answer = TypeVar("_Answer")
+_log = logging.getLogger("cw_snapshot")
+
+
+class NoTrainerCheckpointError(CwError, ValueError):
+    """The Trainer can't load {which}: no finished checkpoint in the repository or in a folder matches.
+
+    Fix: pass `resume_from_checkpoint=checkpoints.latest()`, which is None before the first checkpoint.
+    `cw-snapshot list` shows the checkpoints. A folder remains of a save that was interrupted.
+    """
+
+    code = "no-trainer-checkpoint"
+    exit_code = ExitCode.NOT_FOUND
+
+
+class TrainerCheckpoints:
+    """Makes `trainer` save its checkpoints under `name`, in the background. Make it on every rank.
+
+    The Trainer's arguments still decide when to save, what to keep and which model is the best. `train`
+    returns when the last checkpoint is durable. `save_model` writes a folder, as before. Small files that a
+    subclass adds in `_save_checkpoint` are stored too; those of a callback's `on_save` are not.
+
+    The other arguments are a `Writer`'s.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        repository: RepositoryLike,
+        name: str,
+        *,
+        defer: bool = False,
+        key_file: _FilePath | None = None,
+        passphrase: str | None = None,
+    ) -> None:
+        refuse_unsupported(trainer, defer=defer)
+        self._trainer = trainer
+        self._defer = defer
+        self._series = Series(
+            repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase
+        )
+        self._writer = Writer(self._series.repository, name, defer=defer)
+        self._rotation = folders.Rotation(self._series)
+        self._capture = StateCapture()
+        self._finishing: Future[None] | None = None
+        self._folder_being_saved: Path | None = None
+        self._resumed: dict[str, StoredCheckpoint] = {}
+        """By the temporary folder that the Trainer was given."""
+        self._group = None
+        if trainer.args.world_size > 1:
+            # The saves' collectives run beside the training's, so they need a group of their own.
+            self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=trainer.args.ddp_timeout))
+        adapt(trainer, self)
+
+    def latest(self) -> str | None:
+        """Return the newest checkpoint, for `resume_from_checkpoint`, or None. Call it on every rank.
+
+        That is an id in the repository. While the repository has none, it is the path of the last checkpoint
+        that the Trainer has saved into output_dir by itself.
+        """
+
+        def find() -> str | None:
+            if found := self._reader(self._series.name).find():
+                return found
+            stock = folders.newest_stock(self._output_dir)
+            return str(stock) if stock else None
+
+        return self._from_rank_0(find)
+
+    def wait(self) -> None:
+        """Return when the last save has ended, and raise its failure."""
+        finishing = self._finishing
+        self._finishing = None
+        if finishing:
+            finishing.result()
+        self._writer.wait()
+
+    # --- called by the Trainer's hooks ----------------------------------------------------------
+
+    @contextmanager
+    def _training(self, resume: _FilePath | bool | None) -> Iterator[str | None]:
+        """Yield the folder from which the Trainer is to resume, and wait for the last save afterwards."""
+        refuse_unsupported(self._trainer, defer=self._defer)  # a callback may have been added
+        if resume is True and (resume := self.latest()) is None:
+            raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
+        path = os.fspath(resume) if resume else None
+        ref = self._from_rank_0(lambda: self._resolve(path)) if path else None
+        with tempfile.TemporaryDirectory(prefix="cw-snapshot-") as temporary:
+            try:
+                if ref:
+                    path = self._unpack(ref, Path(temporary))
+                self._from_rank_0(lambda: self._refuse_later_stock(path))
+                yield path
+            finally:
+                self._resumed.clear()
+        self.wait()
+        best = self._best_label()
+        # At its end, the Trainer gives up the newest checkpoint if the limit leaves room only for the best.
+        if best and self._trainer.args.save_total_limit == 1:
+            self._from_rank_0(lambda: self._keep_only(best))
+
+    @contextmanager
+    def _saving(self) -> Iterator[None]:
+        """Let the Trainer write its small files into a fresh folder, and then begin the save."""
+        args = self._trainer.args
+        folder = self._output_dir / f"checkpoint-{self._trainer.state.global_step}"
+        is_first_of_node = args.local_process_index == 0 or args.process_index == 0
+        self.wait()
+        if is_first_of_node:
+            folders.remove(folder)
+        self._barrier()
+        folders.create(folder)
+        self._folder_being_saved = folder
+        try:
+            yield
+        finally:
+            self._folder_being_saved = None
+        self._barrier()
+        state = self._capture.of(self._trainer)
+        if is_first_of_node:
+            files = folders.read_files(folder, with_state=args.process_index == 0)
+            state[f"files.{args.process_index}"] = files
+        # No rank may add a file in `on_save` while another reads the folder.
+        self._barrier()
+        saving = start_save(self._writer, state, folder.name, self._group)
+        if is_first_of_node:
+            pool = ThreadPoolExecutor(1, "cw-snapshot transformers")
+            self._finishing = pool.submit(self._finish, saving, folder, self._best_label())
+            pool.shutdown(wait=False)
+
+    def _is_being_saved(self, folder: _FilePath | None) -> bool:
+        return folder is not None and Path(folder).absolute() == self._folder_being_saved
+
+    def _resumed_at(self, folder: _FilePath | None) -> StoredCheckpoint | None:
+        return self._resumed.get(os.fspath(folder)) if folder else None
+
+    def _open(self, path: str) -> StoredCheckpoint | None:
+        """Return the checkpoint that a path means. None if it is the Trainer's own."""
+        ref = self._from_rank_0(lambda: self._resolve(path))
+        return self._stored(ref) if ref else None
+
+    # --- private --------------------------------------------------------------------------------
+
+    @property
+    def _output_dir(self) -> Path:
+        return Path(self._trainer.args.output_dir).absolute()
+
+    def _reader(self, name: str) -> Reader:
+        return Reader(self._series.repository, name)
+
+    def _stored(self, ref: SnapshotRef) -> StoredCheckpoint:
+        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, self._trainer.args.process_index)
+
+    def _best_label(self) -> str | None:
+        best = self._trainer.state.best_model_checkpoint
+        return Path(best).name if best else None
+
+    def _barrier(self) -> None:
+        if self._group is not None:
+            dist.barrier(self._group)
+
+    def _from_rank_0(self, decide: Callable[[], _Answer]) -> _Answer:
+        """Wait for the last save, and return rank 0's answer on all ranks. All raise if rank 0 does."""
+        self.wait()
+        if self._group is None:
+            return decide()
+        message: list[Any] = [None, None]
+        try:
+            if self._trainer.args.process_index == 0:
+                message[0] = decide()
+        except Exception as error:
+            message[1] = f"{type(error).__name__}: {error}"
+            raise
+        finally:
+            dist.broadcast_object_list(message, 0, self._group)
+        if message[1]:
+            raise UsageError(what=f"Rank 0 has stopped with {message[1]}")
+        answer: _Answer = message[0]
+        return answer
+
+    def _resolve(self, path: str) -> SnapshotRef | None:
+        """Return the entry that a folder, a label or an id means. None for the Trainer's own checkpoint."""
+        folder = Path(path)
+        name = self._series.name
+        if folders.is_stock(folder):
+            return None
+        is_own = folder.name == path or folder.absolute().parent.resolve() == self._output_dir.resolve()
+        ref = folders.read_pointer(folder)
+        # Our own pointer may be missing or old, if the job has run on other nodes meanwhile.
+        if ref is None or (is_own and ref.job == name):
+            found = self._reader(name).find(folder.name) if is_own else None
+        else:
+            name = ref.job
+            found = self._reader(name).find(ref.snapshot)
+        if found is None:
+            raise NoTrainerCheckpointError(which=path)
+        return SnapshotRef(name, found)
+
+    def _unpack(self, ref: SnapshotRef, temporary: Path) -> str:
+        """Write a checkpoint's small files, which the Trainer reads by itself, and return their folder."""
+        stored = self._stored(ref)
+        self._refuse_other_step_size(stored)
+        if not stored.has_optimizer:
+            _log.warning("%s has only the model, so the optimizer and scheduler start afresh.", stored.label)
+        state = json.loads(stored.files[folders.STATE_FILE])
+        if best := state["best_model_checkpoint"]:
+            state["best_model_checkpoint"] = self._bring_back(best, ref.job)
+        folder = temporary / f"checkpoint-{int(state['global_step'])}"
+        folders.write_files(folder, {**stored.files, folders.STATE_FILE: json.dumps(state).encode()})
+        self._resumed[str(folder)] = stored
+        return str(folder)
+
+    def _bring_back(self, best: str, name: str) -> str:
+        """Give the best checkpoint a folder on each node, or the Trainer would forget it. Return the path."""
+        folder = Path(self._trainer.args.output_dir, Path(best).name)
+
+        def find() -> SnapshotRef | None:
+            if folders.is_stock(folder):
+                return None
+            if found := self._reader(name).find(folder.name):
+                return SnapshotRef(name, found)
+            # The resumed run may itself have begun with a checkpoint of another name.
+            ref = folders.read_pointer(Path(best))
+            return ref if ref and self._reader(ref.job).find(ref.snapshot) else None
+
+        ref = self._from_rank_0(find)
+        if ref is None:
+            return best
+        folders.create(folder)
+        folders.write_pointer(folder, ref)
+        return str(folder)
+
+    def _refuse_other_step_size(self, stored: StoredCheckpoint) -> None:
+        """The Trainer computes its position in the data from the step's number and today's batch size."""
+        args = self._trainer.args
+        samples = self._trainer.get_total_train_batch_size(args)
+        is_resized = stored.ranks != args.world_size and stored.samples_per_step != samples
+        if is_resized and not args.ignore_data_skip:
+            raise UsageError(
+                what=f"{stored.label} was saved with {stored.samples_per_step} samples a step on "
+                f"{stored.ranks} ranks. This run has {samples} on {args.world_size}, so it would repeat or "
+                "skip data. Change per_device_train_batch_size or gradient_accumulation_steps to get "
+                f"{stored.samples_per_step} again, or set ignore_data_skip=True."
+            )
+
+    def _refuse_later_stock(self, resumed: str | None) -> None:
+        stock = folders.newest_stock(self._output_dir)
+        step = json.loads(Path(resumed, folders.STATE_FILE).read_bytes())["global_step"] if resumed else 0
+        if stock and (folders.step_of(stock.name) or 0) > step:
+            raise UnsupportedTrainerError(
+                what=f"it starts at step {step}, and would overwrite a part of {stock}, which was saved "
+                "without a repository",
+                fix="resume from that folder, move it away, or use another output_dir.",
+            )
+
+    def _finish(self, saving: Future[Any], folder: Path, best: str | None) -> None:
+        """Once the save is durable, write its pointer, and delete what it replaces."""
+        if saving.exception():  # the Writer raises it
+            return
+        args = self._trainer.args
+        folders.write_pointer(folder, SnapshotRef(self._series.name, saved_id(saving)))
+        is_limited = (args.save_total_limit or 0) > 0
+        if args.process_index != 0 and not is_limited:
+            return
+        entries = self._rotation.entries()
+        kept = folders.kept(entries, args.save_total_limit, best)
+        if is_limited:
+            folders.remove_all_but(folder.parent, [*kept, best])
+        if args.process_index == 0:
+            self._series.retention.delete([one for one, label in entries.items() if kept.get(label) != one])
+
+    def _keep_only(self, best: str) -> None:
+        entries = self._rotation.entries()
+        if best in entries.values():
+            self._series.retention.delete([one for one, label in entries.items() if label != best])
