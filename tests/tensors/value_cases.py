@@ -1,6 +1,7 @@
 """Cases of test_checkpoints.py: values whose class a checkpoint names, and tensor subclasses."""
 
 import collections
+import contextlib
 import dataclasses
 import enum
 import json
@@ -206,10 +207,8 @@ def case_no_stored_value_runs_a_classes_code():
 
     def check(encoded):
         calls.clear()
-        try:
+        with contextlib.suppress(ValueError, CwError):
             description_in(encoded) or decode_value(json.loads(json.dumps(encoded)))
-        except (ValueError, CwError):
-            pass
         assert calls == [], encoded
 
     one = valid[0]
@@ -251,7 +250,7 @@ def case_shards_of_an_unknown_subclass_are_refused():
     def work(_):
         mesh = init_device_mesh("cpu", (dist.get_world_size(),))
         spec = DTensorSpec(mesh, (Shard(0),), TensorMeta(torch.Size((1024, 64)), (64, 1), torch.float32))
-        with refused("unsupported-value", "sharded tensor of the class Scaled"):
+        with refused("unsupported-shards", "sharded tensor of the class Scaled"):
             save_now({"moment": DTensor(scaled(1), spec, requires_grad=False)})
 
     on_ranks(2, work)

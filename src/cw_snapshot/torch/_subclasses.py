@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.tensor import DTensor
 
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
 from cw_snapshot.tensors.layout import Piece, Shape
 from cw_snapshot.torch._classes import UnstorableError, class_name, imported_class
@@ -37,6 +38,17 @@ _BLOCKWISE = {
 """Their `codes` and `scale` follow the elements in C order, and `qmap` is the same in all shards."""
 _BY_BLOCK = ("codes", "scale")
 _TABLE = "qmap"
+
+
+class UnsupportedShardsError(CwError):
+    """The state's {key} is {what}. No load could put its shards together, so nothing was stored.
+
+    Fix: for quantized optimizer state, shard along the first dimension, and choose a number of ranks or a
+    block size at which the optimizer quantizes every shard. Otherwise save the tensor unquantized.
+    """
+
+    code = "unsupported-shards"
+    exit_code = ExitCode.REFUSED
 
 
 class Description(NamedTuple):
@@ -144,7 +156,7 @@ def stored_form(flat: Flattened, item: Any) -> tuple[Description | None, dict[Pi
             raise UnstorableError(f"a {flat.kind.__name__} that has not the shape for which DCP plans")
         pieces = flat.pieces(name, shape, offsets)
     except UnstorableError as error:
-        raise UnsupportedValueError(key=name, what=str(error)) from None
+        raise UnsupportedShardsError(key=name, what=str(error)) from None
     if any(offsets):
         return None, {piece: one for piece, one in pieces.items() if piece.name != f"{name}.{_TABLE}"}
     return flat.describe(name, shape), pieces
@@ -228,7 +240,7 @@ def _mismatch(name: str, stored: object, found: object) -> TensorMismatchError:
     return TensorMismatchError(
         what=f"the state's {name}, which was saved as a tensor subclass",
         fix="load into tensors of the saved class and settings. For quantized optimizer state, use the saved "
-        "optimizer and block size, and a number of ranks at which each shard is quantized as at the save. The "
-        "number of ranks that saved the state always fits.",
+        "optimizer and block size, and a number of ranks at which each shard is quantized as at the save. "
+        "The number of ranks that saved the state always fits.",
         evidence=[f"stored: {stored!s:.400}", f"in the state: {found!s:.400}"],
     )

@@ -1,0 +1,220 @@
+"""The objects of an Accelerator as a checkpoint's state, and how that state gets back into the objects.
+
+    model.NAME          the first model's state_dict, or an adapter's tensors as peft's file names them
+    models.N.model.NAME further models, from 1 on
+    optimizers.N...     the optimizers' state_dicts; also `schedulers`, `objects` and `scaler`
+
+accelerate has no public list of what it has prepared, so `Prepared.of` reads its private lists.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed.checkpoint import TensorStorageMetadata
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.tensor import DTensor
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
+from cw_snapshot.torch._adapters import Place, take_apart
+
+_MODEL_PARTS = ("model", "adapters", "unfrozen", "buffers", "models")
+
+
+class Prepared(NamedTuple):
+    """What `accelerator.save_state` would save."""
+
+    models: list[Any]
+    optimizers: list[Any]
+    schedulers: list[Any]
+    objects: list[Any]
+    scaler: list[Any]
+    """Empty without a gradient scaler."""
+    loaders: list[Any]
+
+    @classmethod
+    def of(cls, accelerator: Any) -> Prepared:
+        if any(
+            isinstance(one, FullyShardedDataParallel)
+            for model in accelerator._models
+            for one in model.modules()
+        ):
+            raise unsupported("FSDP1")
+        return cls(
+            [accelerator.unwrap_model(one, keep_torch_compile=False) for one in accelerator._models],
+            accelerator._optimizers,
+            accelerator._schedulers,
+            accelerator._custom_objects,
+            [] if accelerator.scaler is None else [accelerator.scaler],
+            accelerator._dataloaders,
+        )
+
+    def counts(self) -> dict[str, int]:
+        return {kind: len(objects) for kind, objects in zip(self._fields, self, strict=True)}
+
+    def besides_models(self) -> dict[str, list[Any]]:
+        return {kind: getattr(self, kind) for kind in ("optimizers", "schedulers", "objects", "scaler")}
+
+
+def unsupported(what: str) -> UsageError:
+    return UsageError(
+        what=f"RepositoryCheckpointer does not support {what}. Use a single process, DDP or FSDP2, or save "
+        "with accelerator.save_state."
+    )
+
+
+class States:
+    """Takes the state of prepared objects, and gives it back."""
+
+    def __init__(self) -> None:
+        self._adapter_captures: dict[int, Any] = {}
+
+    def capture(self, prepared: Prepared) -> dict[str, Any]:
+        nested = self._of_models(prepared)
+        for kind, objects in prepared.besides_models().items():
+            nested[kind] = [one.state_dict() for one in objects]
+        for at, optimizer in enumerate(prepared.optimizers):
+            _refuse_other_shards(f"optimizers.{at}", optimizer, nested["optimizers"][at])
+        return nested
+
+    def targets(
+        self, prepared: Prepared, places: Mapping[str, Place], stored: Mapping[str, Any], label: str
+    ) -> dict[str, Any]:
+        """Return by name the tensors that a load fills in place: the models' tensors, and all shards.
+
+        :raises TensorMismatchError: the models have other tensors than the checkpoint.
+        """
+        targets = take_apart(self._of_models(prepared))[2]
+        saved = {name for name, place in places.items() if place[0] in _MODEL_PARTS}
+        faults = [f"the model lacks {name}" for name in sorted(saved - {*targets})]
+        for name, tensor in targets.items():
+            if name not in saved:
+                faults.append(f"the checkpoint lacks {name}")
+            elif (size := getattr(stored[name], "size", tensor.shape)) != tensor.shape:
+                faults.append(f"{name} is {list(tensor.shape)} in the model, and was saved as {list(size)}")
+        if faults:
+            raise mismatch(label, faults)
+        registered = take_apart({"objects": [one.state_dict() for one in prepared.objects]})[2]
+        targets.update({name: one for name, one in registered.items() if isinstance(one, DTensor)})
+        return targets | _optimizer_shards(prepared, places, stored)
+
+    def restore(self, prepared: Prepared, nested: Mapping[str, Any], versions: list[Any]) -> None:
+        """:param versions: for each model, what `module_versions` gave at the save."""
+        for at, model in enumerate(prepared.models):
+            _load_model(model, nested["models"][at] if at else nested, versions[at])
+        for kind, objects in prepared.besides_models().items():
+            for one, state in zip(objects, nested[kind], strict=True):
+                one.load_state_dict(state)
+
+    def _of_models(self, prepared: Prepared) -> dict[str, Any]:
+        parts = {at: self._of_model(at, model) for at, model in enumerate(prepared.models)}
+        return {**parts.pop(0, {}), "models": parts}
+
+    def _of_model(self, at: int, model: Any) -> dict[str, Any]:
+        state = model.state_dict()
+        if not _adapter_names(model):
+            return {"model": state}
+        capture = self._adapter_captures.setdefault(at, _hugging_face().StateCapture())
+        # A frozen model's BatchNorm still changes in training.
+        buffers = {name: state[name] for name, _ in model.named_buffers() if name in state}
+        return {**capture._adapters(model), "buffers": buffers}
+
+
+def module_versions(nested: Mapping[str, Any]) -> list[Any]:
+    """Return what torch keeps beside each model's state_dict. `take_apart` does not store that."""
+    return [getattr(one.get("model"), "_metadata", None) for one in (nested, *nested["models"].values())]
+
+
+def pretrained_files(prepared: Prepared) -> tuple[tuple[str, bytes], ...]:
+    """Return the first model's configuration, if that is a model of transformers or peft."""
+    if not prepared.models or "transformers.modeling_utils" not in sys.modules:
+        return ()
+    files: tuple[tuple[str, bytes], ...] = _hugging_face()._pretrained_files(prepared.models[0])
+    return files
+
+
+def mismatch(label: str, faults: list[str]) -> TensorMismatchError:
+    return TensorMismatchError(
+        what=f"the training that is to load {label}",
+        fix="prepare and register the same objects as the saved run did, in the same order and before the "
+        "load. Or give this run another name in the repository.",
+        evidence=faults[:5],
+    )
+
+
+def _hugging_face() -> Any:
+    """Return the Trainer adapter's code for such models. That imports transformers, which is optional."""
+    return importlib.import_module("cw_snapshot.torch._trainer_state")
+
+
+def _adapter_names(model: Any) -> list[str]:
+    return _hugging_face()._adapter_names(model) if getattr(model, "peft_config", None) else []
+
+
+def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
+    """Most tensors are filled already. A module's state_dict may give copies or extra state, though."""
+    names = _adapter_names(model)
+    if not names:
+        if versions is not None:
+            parts["model"]._metadata = versions
+        model.load_state_dict(parts["model"])
+        return
+    peft = importlib.import_module("peft")
+    # After transformers' `add_adapter`, the model's names lack the prefix of peft's file.
+    prefix = "" if isinstance(model, peft.PeftModel) else _hugging_face()._PEFT_PREFIX
+    for name, state in {names[0]: parts["model"], **parts["adapters"]}.items():
+        peft.set_peft_model_state_dict(
+            model, {key.removeprefix(prefix): one for key, one in state.items()}, name
+        )
+    model.load_state_dict(parts["unfrozen"] | parts["buffers"], strict=False)
+
+
+def _parameters_of(optimizer: Any) -> list[Any]:
+    """Return the parameters in the order in which the optimizer's state_dict numbers them."""
+    return [one for group in optimizer.param_groups for one in group["params"]]
+
+
+def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> None:
+    """Refuse state that a load could not give back to its rank: only the parameter tells the sharding."""
+    for at, parameter in enumerate(_parameters_of(optimizer)):
+        if not isinstance(parameter, DTensor):
+            continue
+        for name, one in take_apart(state["state"].get(at, {}))[2].items():
+            if one.dim() and not (isinstance(one, DTensor) and one.shape == parameter.shape):
+                raise UnsupportedValueError(
+                    key=f"{key}.state.{at}.{name}", what="a tensor that is not sharded like its parameter"
+                )
+
+
+def _optimizer_shards(
+    prepared: Prepared, places: Mapping[str, Place], stored: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return an empty shard for each stored tensor of a sharded parameter. A new optimizer has no state."""
+    parameters = [dict(enumerate(_parameters_of(one))) for one in prepared.optimizers]
+    shards = {}
+    for name, place in places.items():
+        if place[0] != "optimizers" or place[2] != "state":
+            continue
+        parameter, about = parameters[place[1]].get(place[3]), stored[name]
+        if not isinstance(parameter, DTensor):
+            continue
+        if not isinstance(about, TensorStorageMetadata):
+            shards[name] = _quantized_state(prepared.optimizers[place[1]].optimizer, parameter)[place[4]]
+        elif about.size == parameter.shape:
+            shards[name] = torch.empty_like(parameter, dtype=about.properties.dtype)
+        elif about.size:
+            raise mismatch(name, [f"{name} can't be sharded like its parameter"])
+    return shards
+
+
+def _quantized_state(optimizer: Any, parameter: Any) -> Any:
+    """Return the parameter's state. Only the optimizer can make quantized shards, in a step with lr 0."""
+    if not optimizer.state:
+        get_optimizer_state_dict(torch.nn.ParameterList(_parameters_of(optimizer)), optimizer)
+    return optimizer.state[parameter]

@@ -1,0 +1,314 @@
+"""The checkpoints of an accelerate loop in a repository (docs/guides/checkpoints.md#accelerate)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from concurrent.futures import Future
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.tensors.series import RepositoryLike, Series
+from cw_snapshot.torch import _loader_position as loaders
+from cw_snapshot.torch._accelerate_state import (
+    Prepared,
+    States,
+    mismatch,
+    module_versions,
+    pretrained_files,
+    unsupported,
+)
+from cw_snapshot.torch._adapters import load_flat, put_together, start_save, take_apart
+from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._loader_position import Cursor, Division, Position
+
+__all__ = ["RepositoryCheckpointer"]
+
+_OUTLINE = "accelerate"
+"""The key of all that is no tensor and the same on all ranks. A rank's own values are `accelerate.RANK`."""
+_UNSUPPORTED = {"DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM", "XLA": "XLA"}
+
+
+class RepositoryCheckpointer:
+    """Saves and loads what `accelerator.save_state` would, in the background and under `name`.
+
+    Make every call on all ranks. The other arguments are a `Writer`'s. Of all that is not sharded, rank 0's
+    copy is saved. Hooks for accelerate's own saves and loads are not called.
+    """
+
+    def __init__(
+        self,
+        accelerator: Any,
+        repository: RepositoryLike,
+        name: str,
+        *,
+        keep_last: int | None = None,
+        defer: bool = False,
+        key_file: str | os.PathLike[str] | None = None,
+        passphrase: str | None = None,
+    ) -> None:
+        _refuse_unsupported(accelerator)
+        self._accelerator = accelerator
+        series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
+        self._writer = Writer(series.repository, name, keep_last=keep_last, defer=defer)
+        self._reader = Reader(series.repository, name)
+        # The saves' collectives run beside the training's, so they need a group of their own.
+        self._group = dist.new_group(backend="gloo") if accelerator.num_processes > 1 else None
+        self._states = States()
+        self._saving: Future[Any] | None = None
+        self._has_loaded = False
+        self._steps = 0
+        self._saved_steps = 0
+        self._in_batch = False
+        self._cursor: Cursor | None = None
+        self._loaded_position: tuple[int, Position] | None = None
+        """The number of the loader that `epochs` was given, and the position in that loader."""
+
+    @property
+    def step(self) -> int:
+        """The optimizer steps in `epochs`, with those before a resume. Read it after `optimizer.step()`."""
+        return self._steps + int(self._in_batch and self._accelerator.sync_gradients)
+
+    def epochs(
+        self, loader: Any, count: int, *, save_every: int | None = None, replay: bool = False
+    ) -> Iterator[tuple[int, Iterator[Any]]]:
+        """Resume, and yield the number and the batches of each epoch that is left of `count`.
+
+        This loads the latest checkpoint, unless `load_state` was called before. The first epoch has only the
+        batches behind the saved position. The last save is durable when the iteration ends.
+
+        :param loader: from `accelerator.prepare`.
+        :param save_every: save after so many optimizer steps, and at the end. Gradients must be accumulated
+            with `accelerator.accumulate`, since otherwise each batch counts as a step.
+        :param replay: on a resume, load the epoch's earlier batches again. Only then do the random numbers
+            in the loader's worker processes continue exactly, unless the workers are persistent.
+        """
+        if save_every is not None and save_every < 1:
+            raise UsageError(what=f"save_every must be at least 1, not {save_every}.")
+        if self._cursor is not None:
+            raise UsageError(
+                what="A RepositoryCheckpointer keeps one position in the data: call epochs once."
+            )
+        number = self._number_of(loader)
+        if not self._has_loaded:
+            self.load_state()
+        saved_number, position = self._loaded_position or (number, Position())
+        if saved_number != number:
+            raise UsageError(
+                what="The saved run gave epochs another of its prepared loaders: pass that loader."
+            )
+        self._cursor = Cursor(loader, position, replay=replay)
+        return self._epochs(self._cursor, count, save_every)
+
+    def save_state(self, label: str | None = None) -> None:
+        """Copy the state, and save it in the background. In `epochs`, the default label is `step-N`.
+
+        A resume continues with the next batch, so call this at the end of the loop's body.
+        """
+        accelerator = self._accelerator
+        if not accelerator.sync_gradients:
+            raise UsageError(
+                what="A checkpoint would lack the gradients that are being accumulated. Call save_state only "
+                "if accelerator.sync_gradients is true."
+            )
+        prepared = self._prepared()
+        nested = self._states.capture(prepared)
+        outline, places, state = take_apart(nested)
+        if accelerator.is_main_process:
+            progress = {"ranks": accelerator.num_processes, "steps": self.step, "counts": prepared.counts()}
+            state[_OUTLINE] = (outline, places, module_versions(nested), progress)
+            if files := pretrained_files(prepared):
+                state["pretrained_files"] = files
+        else:
+            state = {name: one for name, one in state.items() if isinstance(one, DTensor)}
+        # In a tuple, so that DCP takes the dict for one value.
+        state[f"{_OUTLINE}.{accelerator.process_index}"] = (self._own_values(prepared),)
+        self._saving = start_save(self._writer, state, label or self._default_label(), self._group)
+        self._saved_steps = self.step
+
+    def load_state(self, checkpoint_id: str | None = None, *, restart_epoch: bool = False) -> str | None:
+        """Load a checkpoint by its label or id, by default the latest, with any number of ranks.
+
+        Return its id. Without `checkpoint_id`, return None if there is no checkpoint yet.
+
+        :param restart_epoch: make `epochs` begin the saved epoch again, for data that has changed.
+        """
+        if self._cursor is not None:
+            raise UsageError(what="A load would not move the running epochs: call load_state before epochs.")
+        prepared = self._prepared()
+        which = self._agree(checkpoint_id or self._reader.find())
+        if which is not None:
+            self._reader.reset(which)
+            stored = self._reader.read_metadata()
+            self._load(prepared, stored, restart_epoch=restart_epoch)
+            which = stored.storage_meta.save_id
+        self._has_loaded = True
+        return which
+
+    def wait(self) -> None:
+        """Return when the last save is durable, or raise its failure. Call this before `end_training`."""
+        self._writer.wait()
+
+    # --- private ------------------------------------------------------------------------------
+
+    def _epochs(
+        self, cursor: Cursor, count: int, save_every: int | None
+    ) -> Iterator[tuple[int, Iterator[Any]]]:
+        try:
+            for epoch in range(cursor.position.epoch, count):
+                yield epoch, self._batches(cursor, save_every)
+                self._end_batch()
+                cursor.begin_epoch(epoch + 1)
+        except GeneratorExit:
+            # `end_training` may destroy the group next. An error that is raised here would be ignored.
+            if self._saving:
+                self._saving.exception()
+            raise
+        if save_every and self._steps != self._saved_steps and self._accelerator.sync_gradients:
+            self.save_state()
+        self.wait()
+
+    def _batches(self, cursor: Cursor, save_every: int | None) -> Iterator[Any]:
+        for batch in cursor.batches():
+            self._in_batch = True
+            yield batch
+            self._end_batch()
+            is_due = save_every and self._steps % save_every == 0 and self._steps != self._saved_steps
+            if is_due and self._accelerator.sync_gradients:
+                self.save_state()
+        cursor.begin_epoch(cursor.position.epoch + 1)
+
+    def _default_label(self) -> Any:
+        return f"step-{self.step}" if self._cursor else None
+
+    def _end_batch(self) -> None:
+        self._steps = self.step
+        self._in_batch = False
+
+    def _prepared(self) -> Prepared:
+        prepared = Prepared.of(self._accelerator)
+        for loader in prepared.loaders:
+            loaders.refuse_unknown_order(loader)
+        return prepared
+
+    def _number_of(self, loader: Any) -> int:
+        for number, one in enumerate(self._prepared().loaders):
+            if one is loader:
+                return number
+        raise UsageError(what="epochs needs the data loader that accelerator.prepare has returned.")
+
+    def _agree(self, which: str | None) -> str | None:
+        """Return rank 0's choice. A rank that found no checkpoint would leave the others waiting."""
+        chosen = [which]
+        if self._group is not None:
+            dist.broadcast_object_list(chosen, src=0, group=self._group)
+        return chosen[0]
+
+    def _own_values(self, prepared: Prepared) -> dict[str, Any]:
+        accelerator, device = self._accelerator, self._accelerator.device
+        where = self._loaded_position
+        if self._cursor:
+            where = self._number_of(self._cursor.loader), self._cursor.position
+        for number, loader in enumerate(prepared.loaders):
+            is_in_epochs = where is not None and where[0] == number
+            if loaders.has_begun_early(loader) and not (loader.iteration or is_in_epochs):
+                raise UsageError(
+                    what="A shuffled stateful data loader with workers can't repeat the order of its first "
+                    "epoch. Iterate over the loader with RepositoryCheckpointer.epochs."
+                )
+        values = {
+            "accumulated": accelerator.step,
+            "random": loaders.host_random_state(),
+            "devices": {},
+            "loaders": [
+                (
+                    one.iteration,
+                    loaders.own_generator_states(one),
+                    one.state_dict() if loaders.is_stateful(one) else None,
+                )
+                for one in prepared.loaders
+            ],
+            "position": None,
+        }
+        if device.type != "cpu":
+            values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
+        if where:
+            division = Division.of(prepared.loaders[where[0]], accelerator.num_processes)
+            values["position"] = (where[0], tuple(where[1]), tuple(division))
+        return values
+
+    def _load(self, prepared: Prepared, stored: Any, *, restart_epoch: bool) -> None:
+        accelerator, entries = self._accelerator, stored.state_dict_metadata
+        label = stored.storage_meta.checkpoint_id or stored.storage_meta.save_id
+        if _OUTLINE not in entries:
+            raise UsageError(
+                what=f"{label} was not saved by a RepositoryCheckpointer. Give this run a name of its own in "
+                "the repository."
+            )
+        is_new_rank = f"{_OUTLINE}.{accelerator.process_index}" not in entries
+        own_key = f"{_OUTLINE}.{0 if is_new_rank else accelerator.process_index}"
+        values = load_flat(self._reader, stored, {}, self._group, lambda name: name in (_OUTLINE, own_key))
+        outline, places, versions, progress = values[_OUTLINE]
+        (own,) = values[own_key]
+        if progress["counts"] != prepared.counts():
+            raise mismatch(label, [f"saved: {progress['counts']}", f"prepared: {prepared.counts()}"])
+        same_ranks = progress["ranks"] == accelerator.num_processes
+        position = self._position_in(prepared, own, same_ranks=same_ranks, restart_epoch=restart_epoch)
+
+        # A new rank keeps its generators as they were seeded: rank 0's would repeat rank 0's dropout.
+        random_state = loaders.host_random_state() if is_new_rank else own["random"]
+        targets = self._states.targets(prepared, places, entries, label)
+        tensors = load_flat(self._reader, stored, targets, self._group, places.__contains__)
+        self._states.restore(prepared, put_together(outline, places, tensors), versions)
+        for number, (loader, (epoch, generators, state)) in enumerate(
+            zip(prepared.loaders, own["loaders"], strict=True)
+        ):
+            loader.set_epoch(epoch)
+            loaders.set_own_generator_states(loader, generators)
+            is_in_epochs = position is not None and position[0] == number
+            if state is not None and not (is_in_epochs or restart_epoch):
+                loader.load_state_dict(state)
+        accelerator.step = own["accumulated"]
+        self._steps = progress["steps"]
+        self._saved_steps = self._steps
+        self._loaded_position = position
+        loaders.set_host_random_state(random_state)
+        if accelerator.device.type in own["devices"] and not is_new_rank:
+            device = accelerator.device
+            torch.get_device_module(device).set_rng_state(own["devices"][device.type], device)
+
+    def _position_in(
+        self, prepared: Prepared, own: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
+    ) -> tuple[int, Position] | None:
+        """Return the saved position for this run's loader. Refuse before anything is loaded."""
+        for loader, (_, _, state) in zip(prepared.loaders, own["loaders"], strict=True):
+            fits = (state is not None) == loaders.is_stateful(loader) and (same_ranks or state is None)
+            if not (fits or restart_epoch):
+                raise UsageError(
+                    what="The state of a stateful data loader fits only a stateful loader on the saved "
+                    "number of ranks. Pass restart_epoch=True to load_state, which leaves that state out."
+                )
+        if own["position"] is None:
+            return None
+        number, position, division = own["position"]
+        if restart_epoch:
+            return number, Position(Position(*position).epoch)
+        loader = prepared.loaders[number]
+        here = Division.of(loader, self._accelerator.num_processes)
+        return number, loaders.moved(Position(*position), Division(*division), here, loader)
+
+
+def _refuse_unsupported(accelerator: Any) -> None:
+    kind = accelerator.distributed_type.name
+    if kind in _UNSUPPORTED:
+        raise unsupported(_UNSUPPORTED[kind])
+    if kind == "FSDP" and accelerator.state.fsdp_plugin.fsdp_version != 2:
+        raise unsupported("FSDP1")
+    parallelism = getattr(accelerator, "parallelism_config", None)
+    if parallelism and parallelism.non_data_parallel_size > 1:
+        raise unsupported("tensor, context or sequence parallelism")
