@@ -1,31 +1,50 @@
-"""Reinforcement learning on a CPU, without root: a trainer publishes its weights, and two replicas follow.
+"""Reinforcement learning on a CPU, without root: TRL trains and publishes weights, and two replicas follow.
 
-    pip install torch transformers
+    pip install torch trl==1.20.0
     python examples/train_policy.py
 
-At each step the replicas fetch the new version and write continuations of a prompt. The trainer rewards
-words that begin with "s", makes a policy-gradient step, and publishes again. The weights travel only through
-the repository, so the replicas could be on other machines. docs/guides/checkpoints.md shows the output.
+TRL's GRPOTrainer rewards words that begin with "s", and `PublishEachStep` publishes the weights after each
+step. The replicas fetch that version and write the next continuations of a prompt. The weights travel only
+through the repository, so the replicas could be on other machines. docs/guides/checkpoints.md shows the
+output.
+
+TRL's version is pinned because TRL calls `rollout_func` experimental. The callback does not depend on TRL.
 """
 
 import argparse
 import hashlib
 import multiprocessing
-import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
 import torch
 import transformers
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from datasets import Dataset
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PrinterCallback, TrainerCallback
+from trl import GRPOConfig, GRPOTrainer
 
-from cw_snapshot.torch import Follower, Publisher
+from cw_snapshot.torch import Follower, Publisher, init_repository
 
 NAME = "policy.weights"
 PROMPT = "In the morning we"
 REPLICAS, SAMPLES, NEW_TOKENS = 2, 16, 12
+
+
+class PublishEachStep(TrainerCallback):
+    """Publishes the weights of a Trainer when the training begins, and after each step.
+
+    With DDP, give this callback only to the Trainer of rank 0.
+    """
+
+    def __init__(self, publisher):
+        self.publisher = publisher
+        self.visible = None  # a future of the last version's id
+
+    def on_step_end(self, args, state, control, model, **_):
+        self.visible = self.publisher.publish(model.state_dict(), version=state.global_step)
+
+    on_train_begin = on_step_end
 
 
 def digest(model):
@@ -62,38 +81,73 @@ def size_of(folder):
     return sum(path.stat().st_size for path in Path(folder, "packs").rglob("*") if path.is_file())
 
 
-def train(options, replicas):
-    model = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32).eval()  # no dropout
-    tokenizer = AutoTokenizer.from_pretrained(options.model)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, fused=True)
-    # With these files, `cw-snapshot weights follow` makes a folder that transformers loads.
+def score(text):
+    return sum(word[0] == "s" for word in text.split())
+
+
+def reward(completions, **_):
+    return [float(score(text)) for text in completions]
+
+
+def make_publisher(options, tokenizer):
+    # With these files, `cw-snapshot weights follow` makes a folder that an inference engine loads.
     with tempfile.TemporaryDirectory() as files:
-        model.config.save_pretrained(files)
+        AutoConfig.from_pretrained(options.model, dtype=torch.bfloat16).save_pretrained(files)
         tokenizer.save_pretrained(files)
-        publisher = Publisher(options.repo, NAME, dtype=torch.bfloat16, files=files, keep_last=None)
+        return Publisher(options.repo, NAME, dtype=torch.bfloat16, files=files, keep_last=None)
 
-    print("version  stored MB  applied after  reward  best sample")
-    with publisher:
-        for step in range(options.steps + 1):
-            size, start = size_of(options.repo), time.monotonic()
-            version_id = publisher.publish(model.state_dict(), version=step).result()
-            assert ask(replicas, version_id) == [step] * REPLICAS
-            seconds, stored = time.monotonic() - start, (size_of(options.repo) - size) / 1e6
 
-            tokens = torch.tensor([sample for one in replicas for sample in one.recv()])
-            texts = tokenizer.batch_decode(tokens[:, -NEW_TOKENS:])
-            rewards = torch.tensor([sum(word[0] == "s" for word in text.split()) for text in texts]).float()
-            best = " ".join(texts[rewards.argmax()].split())
-            print(f"{step:7} {stored:10.2f} {seconds:12.2f} s {rewards.mean():7.2f}  {best}", flush=True)
+def train(options, replicas, output_dir):
+    tokenizer = AutoTokenizer.from_pretrained(options.model)
+    publishing = PublishEachStep(make_publisher(options, tokenizer))
+    sizes = [size_of(options.repo)]
 
-            if step < options.steps:
-                logits = model(tokens[:, :-1], logits_to_keep=NEW_TOKENS).logits
-                log_probabilities = logits.log_softmax(-1).gather(-1, tokens[:, -NEW_TOKENS:, None])
-                advantages = (rewards - rewards.mean()) / (rewards.std() + 1e-6)
-                optimizer.zero_grad()
-                (-advantages * log_probabilities.sum((1, 2))).mean().backward()
-                optimizer.step()
-    print("digests: trainer", digest(model), "replicas", *ask(replicas, None))
+    def rollout(_prompts, trainer):
+        """Return the replicas' samples from the version that was published last, and print a line."""
+        step, start = trainer.state.global_step, time.monotonic()
+        assert ask(replicas, publishing.visible.result()) == [step] * REPLICAS
+        seconds = time.monotonic() - start
+        sizes.append(size_of(options.repo))
+
+        samples = [sample for one in replicas for sample in one.recv()]
+        completions = [sample[-NEW_TOKENS:] for sample in samples]
+        texts = tokenizer.batch_decode(completions)
+        stored, mean = (sizes[-1] - sizes[-2]) / 1e6, sum(map(score, texts)) / len(texts)
+        best = " ".join(max(texts, key=score).split())
+        print(f"{step:7} {stored:10.2f} {seconds:7.2f} s {mean:7.2f}  {best}", flush=True)
+        prompts = [sample[:-NEW_TOKENS] for sample in samples]
+        return {"prompt_ids": prompts, "completion_ids": completions, "logprobs": None}
+
+    config = GRPOConfig(
+        output_dir,
+        max_steps=options.steps,
+        learning_rate=options.lr,
+        lr_scheduler_type="constant",
+        num_generations=REPLICAS * SAMPLES,
+        per_device_train_batch_size=REPLICAS * SAMPLES,
+        disable_dropout=True,
+        use_cpu=True,
+        bf16=False,  # slow on most CPUs
+        activation_checkpointing=False,
+        save_strategy="no",
+        disable_tqdm=True,
+    )
+    trainer = GRPOTrainer(
+        AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32),
+        reward,
+        config,
+        Dataset.from_dict({"prompt": [PROMPT]}),
+        processing_class=tokenizer,
+        callbacks=[publishing],
+        rollout_func=rollout,
+    )
+    trainer.remove_callback(PrinterCallback)
+
+    print("version  stored MB    waited  reward  best sample")
+    with publishing.publisher:
+        trainer.train()
+        rollout([PROMPT], trainer)  # the last version
+    print("digests: trainer", digest(trainer.model), "replicas", *ask(replicas, None))
 
 
 def main():
@@ -105,9 +159,7 @@ def main():
     options = parser.parse_args()
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    if not Path(options.repo).exists():
-        command = [sys.executable, "-m", "cw_snapshot.cli", "repo", "init", "--repo", options.repo]
-        subprocess.run(command, check=True, stdout=sys.stderr)
+    init_repository(options.repo)
 
     replicas = []
     for number in range(REPLICAS):
@@ -116,7 +168,8 @@ def main():
         context.Process(target=replica, args=(number, options, theirs), daemon=True).start()
         theirs.close()
         replicas.append(ours)
-    train(options, replicas)
+    with tempfile.TemporaryDirectory() as output_dir:
+        train(options, replicas, output_dir)
 
 
 if __name__ == "__main__":
