@@ -32,6 +32,8 @@ exec '${zig}/zig' cc -target ${arch}-linux-gnu.2.28 -O2 -s \"$@\"
   endif()
   set(ZSTD_HEADER ${CMAKE_CURRENT_SOURCE_DIR})
   set(CW_SHIP_ZSTD ON)
+  # BLAKE3's source serves, but not its library: the folder of that header would bring the machine's libc.
+  set(BLAKE3_HEADER OFF)
 endif()
 
 project(cw-snapshot-torch LANGUAGES C)
