@@ -25,6 +25,7 @@ from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.encryption.keyring import Keyring, UnlockedKey
 from cw_snapshot.storage.encryption.keys import Argon2Cost, Secret, WrappingSecret
 from cw_snapshot.storage.errors import (
+    BadIdentityError,
     CommitDamagedError,
     ConfigDamagedError,
     IndexDamagedError,
@@ -310,18 +311,23 @@ class Repository:
             return list(pool.map(read, refs))
 
     def find(self, token: str, *, by_job: bool = True) -> SnapshotRef:
-        """Return the snapshot that `token` names: an id, a name, an id prefix, or `[latest:]JOB[@OWNER]`.
+        """Return the snapshot that `token` names: an id, a name, an id prefix, `[latest:]JOB[@OWNER]`, or
+        `NAME:LABEL` for a checkpoint or a version of weights.
 
         A whole id or name wins over a prefix of another id, and all three win over a job's name. A job stands
-        for its latest snapshot: the newest that is not marked as bad; if all are, the newest.
+        for its latest snapshot: the newest that is not marked as bad; if all are, the newest. A label
+        stands for the newest entry that has it.
 
-        :param by_job: False to accept a job only with `latest:`.
+        :param by_job: False for a caller that deletes, and so must not guess. A job is then accepted only
+            with `latest:`, and a label only if it is unique.
         :raises SnapshotNotFoundError: it names none.
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
         :raises SeveralOwnersError: as :meth:`history_for`.
         """
         if token.startswith(LATEST):
             return self._latest(token)
+        if ":" in token:  # no id, name or job has a colon
+            return self._labelled(token, newest=by_job)
         refs = self.list_snapshots()
         damaged: list[IntegrityError] = []
         found = [ref for ref in refs if ref.snapshot == token]
@@ -364,6 +370,29 @@ class Repository:
             raise SnapshotNotFoundError(token=token)
         bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
         return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
+
+    def _labelled(self, token: str, *, newest: bool) -> SnapshotRef:
+        """Return the entry that `NAME:LABEL` names. Such entries' ids ascend, whatever the clocks say."""
+        name, _, label = token.partition(":")
+        try:
+            refs = self.list_snapshots(name)
+        except BadIdentityError:
+            refs = []
+        read = dict(zip(refs, self._read_each(refs), strict=True))
+        found = [
+            r for r, one in read.items() if isinstance(one, Commit) and one.summary.get("label") == label
+        ]
+        damaged = {ref: one for ref, one in read.items() if isinstance(one, IntegrityError)}
+        if not found:
+            raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
+        # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
+        for ref, error in damaged.items():
+            if ref > found[-1] and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
+                raise error
+        if len(found) > 1 and not newest:
+            candidates = [f"{ref.job}/{ref.snapshot}" for ref in found]
+            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=candidates)
+        return found[-1]
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         # The store may have changed since the repository was created.

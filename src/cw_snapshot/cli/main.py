@@ -51,6 +51,7 @@ SECTIONS = {
     },
     "Repository": {
         "repo": "create and maintain repositories",
+        "checkpoint": "export and import a training's checkpoints",
         "weights": "give replicas the weights that a trainer publishes",
     },
     "Operations": {
@@ -100,7 +101,6 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
         "probe": "network probe",
         "drain": "cluster drain",
         "snapshot": "take",
-        "checkpoint": "take",
         "jobs": "ps",
         "kill": "stop",
         "init": "repo init",

@@ -73,7 +73,7 @@ def read_version(file: Path) -> WeightsVersion | None:
     return None
 
 
-class _FileLayout:
+class SafetensorsLayout:
     """Where these tensors lie behind a safetensors file's header. The widest elements come first, so all are
     aligned.
     """
@@ -82,6 +82,8 @@ class _FileLayout:
         ordered = sorted(tensors, key=lambda tensor: (-tensor.width, tensor.name))
         ends = list(accumulate((tensor.nbytes for tensor in ordered), initial=0))
         self._places = dict(zip(ordered, ends, strict=False))
+        self.tensors = ordered
+        """In the order of their bytes."""
         self.data_size = ends[-1]
 
     def new_header(self, names: EngineNames) -> bytes:
@@ -210,12 +212,12 @@ class FolderCopy:
         version = read_version(self._file(MODEL))
         if version is None or version.state != state:
             return None
-        layout = _FileLayout(tensors)
+        layout = SafetensorsLayout(tensors)
         with _open(self._file(MODEL), "rb") as stream:
             return layout.map(stream, mmap.ACCESS_COPY) if layout.fits(stream) else None
 
     def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
-        layout = _FileLayout(tensors)
+        layout = SafetensorsLayout(tensors)
         header = self._new_header(layout, tensors, files) if state is None else b""
         self._files = files
         spare, following = self._file(_SPARE), self._file(_NEXT)
@@ -267,7 +269,9 @@ class FolderCopy:
         assert self._held, "the folder is not locked"
         return self._held / name
 
-    def _new_header(self, layout: _FileLayout, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> bytes:
+    def _new_header(
+        self, layout: SafetensorsLayout, tensors: Sequence[Piece], files: Mapping[str, bytes]
+    ) -> bytes:
         if odd := next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None):
             what = f"safetensors has no {odd.dtype}, the dtype of {odd.name!r}"
             raise WeightsFolderError(

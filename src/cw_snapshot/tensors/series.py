@@ -36,9 +36,9 @@ from cw_snapshot.storage.write.known_chunks import TreeHistory
 from cw_snapshot.storage.write.safe_commit import NodeChecks, add_commit_safely
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import EntryDeletedError, NoEntryError
-from cw_snapshot.tensors.layout import ByteArray, Piece
+from cw_snapshot.tensors.layout import Piece
 from cw_snapshot.tensors.retention import SeriesRetention
-from cw_snapshot.tensors.streams import RankManifest, write_rank
+from cw_snapshot.tensors.streams import PieceBytes, RankManifest, write_rank
 
 LATEST = "latest"
 RepositoryLike = str | os.PathLike[str] | Repository
@@ -209,7 +209,7 @@ class Series:
         return next((found for found in self.newest_first(self.ids()) if isinstance(found, Commit)), None)
 
     def write(
-        self, rank: int, pieces: Mapping[Piece, ByteArray], metadata: Mapping[str, Any]
+        self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: Mapping[str, Any]
     ) -> RankManifest:
         """Store one rank's part of a checkpoint, without what its part of the last one has already."""
         self._written = Stopwatch()

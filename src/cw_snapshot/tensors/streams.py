@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
@@ -55,6 +55,14 @@ _WRITER_TABLES = 16 << 20
 _Result = TypeVar("_Result")
 
 
+class PieceBytes(Protocol):
+    """A piece's bytes: an array, or an object that reads each slice when several threads ask for it."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, wanted: slice, /) -> ByteArray: ...
+
+
 @dataclass(frozen=True)
 class RankManifest:
     """What a rank has stored, for the rank that commits."""
@@ -78,7 +86,7 @@ class RankManifest:
 def write_rank(
     repository: Repository,
     rank: int,
-    pieces: Mapping[Piece, ByteArray],
+    pieces: Mapping[Piece, PieceBytes],
     metadata: Mapping[str, Any],
     *,
     history: TreeHistory | None,
@@ -145,7 +153,7 @@ class _Concatenation:
 
     reads_in_any_order = True
 
-    def __init__(self, arrays: Sequence[ByteArray], alignment: int) -> None:
+    def __init__(self, arrays: Sequence[PieceBytes], alignment: int) -> None:
         self._arrays = arrays
         self.starts: list[int] = []
         self.size = 0

@@ -127,6 +127,8 @@ RECORDED = {
     "repo copy": "copy",
     "repo export": "export",
     "repo repair-index": "repair-index",
+    "checkpoint export": "checkpoint-export",
+    "checkpoint import": "checkpoint-import",
 }
 """Commands that reveal or copy memory, or change jobs, snapshots or keys, with their actions."""
 UNRECORDED = {

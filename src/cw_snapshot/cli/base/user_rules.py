@@ -28,7 +28,9 @@ ALLOWED = {
 }
 """The commands that users may run, each with the options that they may give besides --json. An option is
 listed by its first name, which covers its other spellings."""
-ON_OWN_REPOSITORY = frozenset({"list", "show", "verify", "rm", "pin", "unpin", "repo", "weights"})
+ON_OWN_REPOSITORY = frozenset(
+    {"list", "show", "verify", "rm", "pin", "unpin", "repo", "checkpoint", "weights"}
+)
 """The commands that need only a repository. Users may run them on one that they name: in their own process
 and with their own rights, not through the agent."""
 

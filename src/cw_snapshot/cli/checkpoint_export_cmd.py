@@ -1,0 +1,93 @@
+"""`cw-snapshot checkpoint export`: write a checkpoint in a form that other tools read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.progress import TerminalProgress
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator.host.signals import interruptible
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.errors import ExitCode
+
+_MEANINGS = {
+    ExitCode.REFUSED: "PATH exists or can't be written, or the checkpoint does not fit the form",
+    ExitCode.INTEGRITY: "the stored checkpoint is damaged",
+}
+
+
+@command("export", *_MEANINGS, ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, meanings=_MEANINGS)
+@settings_options("repository")
+@click.option(
+    "--to",
+    type=click.Choice(["dcp", "torch", "pretrained"]),
+    required=True,
+    help="A folder for dcp.load, a file for torch.load, or the model as a folder for from_pretrained.",
+)
+@click.option("--skip-unsupported", is_flag=True, help="Leave out and list entries that can't be written.")
+@click.option("--prefix", metavar="KEY", help="For pretrained: the model's key (model or state_dict).")
+@click.option(
+    "--files", type=GivenPath(), metavar="DIR", help="For pretrained: take config and tokenizer from here."
+)
+@click.option(
+    "--python", metavar="PROGRAM", help="For pretrained: check the names with this Python's transformers."
+)
+@click.option("--no-check", is_flag=True, help="For pretrained: don't check the tensors' names.")
+@click.argument("checkpoint")
+@click.argument("path", type=GivenPath())
+def export_command(
+    context: CommandContext,
+    to: str,
+    skip_unsupported: bool,
+    prefix: str | None,
+    files: Path | None,
+    python: str | None,
+    no_check: bool,
+    checkpoint: str,
+    path: Path,
+) -> None:
+    """Write CHECKPOINT to PATH. CHECKPOINT is NAME for the latest, NAME:LABEL, or an id.
+
+    PATH must not exist, and appears only when it is whole. The command needs no torch, and its memory does
+    not grow with the tensors.
+
+    \b
+    cw-snapshot checkpoint export llama.checkpoints:step-500 step-500.pt --to torch
+    cw-snapshot checkpoint export llama.checkpoints llama-tuned --to pretrained --files llama
+    """
+    from cw_snapshot.tensors.exchange.exporting import export_checkpoint
+
+    repository = context.repository()
+    ref = repository.find(checkpoint)
+    target = absolute(path)
+    with (
+        audit.on_repository(context.settings, "checkpoint-export", repository, ref, to=target),
+        interruptible(),
+        TerminalProgress() as display,
+    ):
+        display.phase("exporting")
+        done = export_checkpoint(
+            repository,
+            ref.job,
+            target,
+            to=to,
+            checkpoint_id=ref.snapshot,
+            prefix=prefix,
+            files=files,
+            check=not no_check,
+            python=python,
+            skip_unsupported=skip_unsupported,
+            progress=display.bytes_done,
+        )
+    for entry in done.left_out:
+        note(printable(f"left out {entry}"))
+    if done.classes:
+        hint = ", so torch.load needs weights_only=False" if to == "torch" else ""
+        note(printable(f"note: loading the export imports {', '.join(done.classes)}{hint}"))
+    document = {"name": ref.job, "form": to, "path": str(target), **vars(done)}
+    line = f"exported {ref.job}/{done.id} with {done.tensors} tensors to {target}"
+    context.emit("checkpoint-export", document, lambda: click.echo(printable(line)))

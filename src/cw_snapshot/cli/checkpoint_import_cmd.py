@@ -1,0 +1,76 @@
+"""`cw-snapshot checkpoint import`: store another tool's checkpoint in the repository."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.progress import TerminalProgress
+from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator.host.signals import interruptible
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.errors import ExitCode
+
+_MEANINGS = {
+    ExitCode.REFUSED: "PATH has an unknown form, or entries that only their own code could read",
+    ExitCode.INTEGRITY: "PATH is damaged or truncated",
+}
+
+
+@command("import", *_MEANINGS, ExitCode.UNREACHABLE, meanings=_MEANINGS)
+@settings_options("repository")
+@click.option("--label", metavar="LABEL", help="The checkpoint's label (the last part of PATH).")
+@click.option("--skip-unsupported", is_flag=True, help="Leave out and list entries of unknown classes.")
+@click.option(
+    "--follow-links", is_flag=True, help="Follow links out of the folder, as Hugging Face's cache has them."
+)
+@click.argument("path", type=GivenPath())
+@click.argument("name")
+def import_command(
+    context: CommandContext,
+    label: str | None,
+    skip_unsupported: bool,
+    follow_links: bool,
+    path: Path,
+    name: str,
+) -> None:
+    """Store PATH as the newest checkpoint under NAME.
+
+    PATH is a DCP folder, a file of torch.save, a safetensors file, or a folder that from_pretrained reads.
+    The tensors of the last two get the key `model`. No code of the files' author is run. The command needs no
+    torch, and its memory does not grow with the tensors.
+
+    \b
+    cw-snapshot checkpoint import outputs/step-500 llama.checkpoints
+    """
+    from cw_snapshot.tensors.exchange.importing import import_checkpoint
+
+    repository = context.repository()
+    source = absolute(path)
+    with (
+        audit.on_repository(
+            context.settings, "checkpoint-import", repository, job=name, source=source
+        ) as line,
+        interruptible(),
+        TerminalProgress() as display,
+    ):
+        display.phase("importing")
+        done = import_checkpoint(
+            repository,
+            name,
+            source,
+            label=label,
+            skip_unsupported=skip_unsupported,
+            follow_links=follow_links,
+            progress=display.bytes_done,
+        )
+        line["snapshot"] = done.id
+    for entry in done.left_out:
+        note(printable(f"left out {entry}"))
+    if done.unread:
+        note(printable(f"note: not imported from the folder: {', '.join(done.unread)}"))
+    text = f"imported {done.tensors} tensors as {name}:{done.label} ({done.id})"
+    context.emit("checkpoint-import", {"name": name, **vars(done)}, lambda: click.echo(printable(text)))

@@ -1,0 +1,116 @@
+"""The zip archives of `torch.save`: uncompressed records in one folder, each aligned for `mmap`."""
+
+from __future__ import annotations
+
+import struct
+import zipfile
+import zlib
+from collections.abc import Iterable
+from typing import BinaryIO
+
+from cw_snapshot.tensors.exchange.errors import ImportRefusedError
+from cw_snapshot.tensors.exchange.inputs import Extent
+
+MAGIC = b"PK\3\4"
+PICKLE = "data.pkl"
+_LOCAL = struct.Struct("<4s5H3I2H")
+_CENTRAL = struct.Struct("<4s6H3I5H2I")
+_END64 = struct.Struct("<4sQ2H2I4Q")
+_LOCATOR = struct.Struct("<4sIQI")
+_END = struct.Struct("<4s4H2IH")
+_WIDE = 0xFFFFFFFF
+"""From this size or position on, a record needs zip64's fields."""
+_ESCAPE = 0xFFFFFFFF
+_VERSION = 45
+_FLAGS = 1 << 3
+"""The checksum follows the data, so the writer never seeks."""
+_DATE = 1 << 5 | 1
+_ALIGNMENT = 64
+_CHECKED_AT_ONCE = 4 << 20
+
+
+class ArchiveWriter:
+    """Writes an archive from the file's current position on. Positions in the archive count from there."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._start = file.tell()
+        self._directory: list[bytes] = []
+
+    def add(self, name: str, size: int, blocks: Iterable[bytes | memoryview]) -> None:
+        path = f"archive/{name}".encode()
+        at = self._file.tell() - self._start
+        wide = max(size, at) >= _WIDE
+        short = _ESCAPE if wide else 0
+        extra = struct.pack("<2H2Q", 1, 16, 0, 0) if wide else b""
+        padding = -(at + _LOCAL.size + len(path) + len(extra) + 4) % _ALIGNMENT
+        extra += b"FB" + struct.pack("<H", padding) + bytes(padding)
+        common = (_VERSION, _FLAGS, zipfile.ZIP_STORED, 0, _DATE)
+        self._file.write(_LOCAL.pack(MAGIC, *common, 0, short, short, len(path), len(extra)) + path + extra)
+        checksum = 0
+        for block in blocks:
+            checksum = zlib.crc32(block, checksum)
+            self._file.write(block)
+        self._file.write(struct.pack("<4sI2Q" if wide else "<4s3I", b"PK\7\x08", checksum, size, size))
+        extra = struct.pack("<2H3Q", 1, 24, size, size, at) if wide else b""
+        sizes = (checksum, short or size, short or size, len(path), len(extra))
+        head = _CENTRAL.pack(b"PK\1\2", _VERSION, *common, *sizes, 0, 0, 0, 0, short or at)
+        self._directory.append(head + path + extra)
+
+    def finish(self) -> None:
+        at = self._file.tell() - self._start
+        size = self._file.write(b"".join(self._directory))
+        count = len(self._directory)
+        rest = _END64.size - 12
+        self._file.write(_END64.pack(b"PK\6\6", rest, _VERSION, _VERSION, 0, 0, count, count, size, at))
+        self._file.write(_LOCATOR.pack(b"PK\6\7", 0, at + size, 1))
+        few = min(count, 0xFFFF)
+        self._file.write(_END.pack(b"PK\5\6", 0, 0, few, few, min(size, _ESCAPE), min(at, _ESCAPE), 0))
+
+
+def read_archive(archive: Extent) -> dict[str, Extent]:
+    """Return the records by name, after comparing each with its checksum. `torch.load` compares none.
+
+    :raises ValueError: the archive is damaged.
+    """
+    try:
+        with zipfile.ZipFile(archive.stream()) as opened:
+            listed = opened.infolist()
+    except (zipfile.BadZipFile, NotImplementedError, OSError) as error:
+        if isinstance(error, OSError) and error.errno:
+            raise
+        raise ValueError("the directory at the end of its zip archive is missing or wrong") from error
+    by_name = {record.filename.partition("/")[2]: record for record in listed}
+    if PICKLE not in by_name or "constants.pkl" in by_name:
+        raise ImportRefusedError(
+            path=archive.file.path,
+            what="it is a zip archive, but no state that `torch.save` has written",
+            fix="unpack an ordinary archive first. Of a TorchScript model, save the `state_dict()`",
+        )
+    if any(record.compress_type != zipfile.ZIP_STORED for record in listed):
+        raise ImportRefusedError(
+            path=archive.file.path,
+            what="its records are compressed, which `torch.save` never does",
+            fix="if you trust the file, load it with torch and save it again",
+        )
+    if len(by_name) < len(listed) or sum(record.file_size for record in listed) > archive.size:
+        raise ValueError("the records of its zip archive repeat or overlap")
+    # After `torch.serialization.set_crc32_options(False)`, all checksums are 0.
+    has_checksums = any(record.CRC for record in listed)
+    records = {}
+    for name, record in by_name.items():
+        magic, *_, name_size, extra_size = _LOCAL.unpack(
+            archive.part(record.header_offset, _LOCAL.size).read()
+        )
+        data = archive.part(record.header_offset + _LOCAL.size + name_size + extra_size, record.file_size)
+        if magic != MAGIC or (has_checksums and _checksum(data) != record.CRC):
+            raise ValueError(f"its record {name[:80]!r} does not match its checksum")
+        records[name] = data
+    return records
+
+
+def _checksum(data: Extent) -> int:
+    checksum = 0
+    for at in range(0, data.size, _CHECKED_AT_ONCE):
+        checksum = zlib.crc32(data.part(at, min(_CHECKED_AT_ONCE, data.size - at)).read(), checksum)
+    return checksum

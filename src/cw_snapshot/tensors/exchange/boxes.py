@@ -1,0 +1,70 @@
+"""Cutting tensors into boxes whose bytes are adjacent, so that no tensor has to fit into memory. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from cw_snapshot.tensors.layout import Piece, Shape
+
+
+def dense_strides(sizes: Shape) -> Shape:
+    """Return the strides of C order, in elements."""
+    return tuple(math.prod(max(size, 1) for size in sizes[at + 1 :]) for at in range(len(sizes)))
+
+
+def position(outer: Piece, inner: Piece, strides: Shape) -> int:
+    """Return how many bytes behind the first element of `outer` the first element of `inner` lies."""
+    steps = zip(inner.offsets, outer.offsets, strides, strict=True)
+    return sum((offset - origin) * stride for offset, origin, stride in steps) * outer.width
+
+
+def boxes_between(piece: Piece, start: int, end: int) -> Iterator[Piece]:
+    """Yield in order the boxes that make up the piece's bytes from `start` to `end`, both whole elements.
+
+    What such a box has in common with any other piece is adjacent in that other piece's bytes too.
+    """
+    strides = dense_strides(piece.sizes)
+    at = start // piece.width
+    last = end // piece.width
+    if not piece.sizes and at < last:
+        yield piece
+        return
+    while at < last:
+        index = [at // stride % size for stride, size in zip(strides, piece.sizes, strict=True)]
+        axis = next(axis for axis, stride in enumerate(strides) if at % stride == 0 and stride <= last - at)
+        count = min(piece.sizes[axis] - index[axis], (last - at) // strides[axis])
+        offsets = tuple(origin + step for origin, step in zip(piece.offsets, index, strict=True))
+        yield replace(piece, offsets=offsets, sizes=(*[1] * axis, count, *piece.sizes[axis + 1 :]))
+        at += count * strides[axis]
+
+
+def cut(piece: Piece, limit: int) -> Iterator[Piece]:
+    """Yield in order boxes of at most `limit` bytes that make up the piece. An empty piece has none."""
+    rows = (stride * piece.width for stride in dense_strides(piece.sizes))
+    row = next((size for size in rows if size <= limit), piece.width)
+    step = limit - limit % row
+    for start in range(0, piece.nbytes, step):
+        yield from boxes_between(piece, start, min(start + step, piece.nbytes))
+
+
+def check_cover(whole: Piece, pieces: Sequence[Piece]) -> None:
+    """Raise ValueError unless the pieces, none of which is empty, have each element of the tensor once."""
+    name = whole.name[:200]
+    if any(whole.overlap(piece) != piece for piece in pieces):
+        raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
+    if (found := sum(piece.nbytes for piece in pieces)) != whole.nbytes:
+        raise ValueError(f"the shards of {name!r} have {found} bytes, not {whole.nbytes}")
+    if len(pieces) < 2:
+        return
+    ordered = sorted(pieces, key=lambda piece: piece.offsets)
+    starts = np.array([piece.offsets for piece in ordered], np.int64)
+    ends = starts + np.array([piece.sizes for piece in ordered], np.int64)
+    # Only the pieces that begin within a piece's rows can overlap that piece.
+    for at, stop in enumerate(starts[:, 0].searchsorted(ends[:, 0]).tolist()):
+        later = slice(at + 1, stop)
+        if stop > at + 1 and ((starts[later] < ends[at]) & (ends[later] > starts[at])).all(axis=1).any():
+            raise ValueError(f"two shards of {name!r} overlap")

@@ -1,0 +1,218 @@
+"""The folders of DCP's `FileSystemWriter`.
+
+`.metadata` is a pickle of DCP's classes. It says where in the other files each shard and each other value
+lies, and those bytes are what `torch.save` writes.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from cw_snapshot.tensors.exchange.boxes import check_cover, cut
+from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
+from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES
+from cw_snapshot.tensors.exchange.inputs import (
+    Extent,
+    FileShard,
+    FileTensor,
+    InputFolder,
+    checked_shape,
+    unnamed_tensor,
+)
+from cw_snapshot.tensors.exchange.nesting import FlatState, Unconvertible, described, parse_path
+from cw_snapshot.tensors.exchange.pickle_parser import DICT, PickledCall, PickleParser
+from cw_snapshot.tensors.exchange.stored import StoredState
+from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder, Pickled
+from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file, write_torch_file
+from cw_snapshot.tensors.layout import DTYPES, Piece, Shape
+
+METADATA = ".metadata"
+LARGEST_SHARD = 256 << 20
+"""`dcp.load` reads each shard whole, even if a rank needs only a part of that shard."""
+_FILE_SIZE = 4 << 30
+"""From this size on, the next shard begins another file."""
+_CLASSES = "torch.distributed.checkpoint.metadata."
+_STORAGE_INFO = "torch.distributed.checkpoint.filesystem._StorageInfo"
+_METADATA_NAMES = {
+    *(_CLASSES + name for name in ("Metadata", "MetadataIndex", "StorageMeta", "TensorProperties")),
+    *(f"{_CLASSES}{kind}StorageMetadata" for kind in ("Tensor", "Bytes", "Chunk")),
+    f"{_CLASSES}_MEM_FORMAT_ENCODING",
+    "torch.serialization._get_layout",
+    "builtins.getattr",  # how some versions of Python pickle a member of an enum
+    _STORAGE_INFO,
+}
+
+
+# --- writing ------------------------------------------------------------------------------------
+
+
+def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path], BinaryIO]) -> None:
+    """Write the entries of `stored.flat`. The ranks' pieces stay shards, so that no rank must read all."""
+    entries = stored.flat.entries
+    shards = {name: _shards(stored, one) for name, one in entries.items() if isinstance(one, Piece)}
+    blocks = stored.reading(shard for pieces in shards.values() for shard in pieces)
+    about = PickleBuilder()
+    places = []
+    files = (f"__0_{number}.distcp" for number in count())
+    items = ((name, one) for name, value in entries.items() for one in shards.get(name, [value]))
+    item = next(items, None)
+    while item:
+        with create(folder / (file_name := next(files))) as file:
+            while item and (at := file.tell()) < _FILE_SIZE:
+                name, value = item
+                builder = PickleBuilder()
+                write_torch_file(file, builder, builder.document(value), blocks)
+                offset = {"torch.Size": value.offsets} if isinstance(value, Piece) else None
+                index = _object(about, _CLASSES + "MetadataIndex", fqn=name, offset=offset, index=None)
+                size = file.tell() - at
+                places.append(
+                    [index, _object(about, _STORAGE_INFO, relative_path=file_name, offset=at, length=size)]
+                )
+                item = next(items, None)
+    metadata = _object(
+        about,
+        _CLASSES + "Metadata",
+        state_dict_metadata={"dict": [[name, _description(about, shards.get(name))] for name in entries]},
+        planner_data={"dict": [[name, stored.flat.paths.get(name, (name,))] for name in entries]},
+        storage_data={"dict": places},
+        storage_meta=None,
+        version="1.0.0",
+    )
+    with create(folder / METADATA) as file:
+        file.write(about.document(metadata))
+
+
+def _shards(stored: StoredState, whole: Piece) -> list[Piece]:
+    return [box for piece in stored.shards(whole.name) for box in cut(piece, LARGEST_SHARD)] or [whole]
+
+
+def _object(builder: PickleBuilder, name: str, **fields: Any) -> Pickled:
+    return builder.instance(name, {"dict": list(fields.items())})
+
+
+def _description(builder: PickleBuilder, shards: list[Piece] | None) -> Pickled:
+    if shards is None:
+        return Pickled(builder.name(_CLASSES + "BytesStorageMetadata") + pickle.EMPTY_TUPLE + pickle.NEWOBJ)
+    layout = builder.call("torch.serialization._get_layout", "torch.strided")
+    contiguous = builder.call(_CLASSES + "_MEM_FORMAT_ENCODING", 0)
+    properties = (builder.dtype(shards[0].dtype), layout, False, contiguous, False)
+    boxes = [({"torch.Size": shard.offsets}, {"torch.Size": shard.sizes}) for shard in shards]
+    return _object(
+        builder,
+        _CLASSES + "TensorStorageMetadata",
+        properties=builder.instance(_CLASSES + "TensorProperties", properties),
+        size={"torch.Size": shards[0].shape},
+        chunks=[
+            _object(builder, _CLASSES + "ChunkStorageMetadata", offsets=at, sizes=of) for at, of in boxes
+        ],
+    )
+
+
+# --- reading ------------------------------------------------------------------------------------
+
+
+def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
+    """Return the entries, each tensor as a whole. Note in `left_out` the foreign classes of `.metadata`."""
+    file = folder.file(METADATA)
+    flat = FlatState()
+    with reading_file(file.path):
+        parser = PickleParser(file.whole)
+        found = parser.parse()
+        left_out += [
+            described(METADATA, name) for name in sorted(parser.names - KNOWN_NAMES - _METADATA_NAMES)
+        ]
+        if left_out and getattr(found, "name", None) != _CLASSES + "Metadata":
+            return flat
+        metadata = _fields(found)
+        places = _places(folder, metadata["storage_data"])
+        budget = file.size
+        for name, about in _by_name(metadata["state_dict_metadata"]):
+            if about.name == _CLASSES + "BytesStorageMetadata":
+                flat.entries[name] = _read_item(places.pop((name, None)))
+                continue
+            fields = _fields(about)
+            budget -= len(fields["chunks"])  # a pickle can give all tensors one long list
+            if budget < 0:
+                raise ValueError("it lists more shards than it has bytes")
+            flat.entries[name] = _read_tensor(name, fields, places)
+        # Other planners than the default keep anything here, or nothing.
+        if getattr(paths := metadata.get("planner_data"), "name", None) == DICT:
+            flat.paths = {name: parse_path(path) for name, path in _by_name(paths) if name in flat.entries}
+    return flat
+
+
+def _by_name(mapping: PickledCall) -> Iterator[tuple[str, Any]]:
+    for name, value in mapping.pairs():
+        if type(name) is not str:
+            raise ValueError("it has a name that is no text")
+        yield name, value
+
+
+def _fields(instance: PickledCall) -> dict[str, Any]:
+    if len(instance.state.items) > 100:
+        raise ValueError("one of its objects has too many attributes")
+    return dict(_by_name(instance.state))
+
+
+def _size(call: PickledCall) -> Shape:
+    return checked_shape(call.arguments[0])
+
+
+def _places(folder: InputFolder, storage_data: PickledCall) -> dict[tuple[str, Shape | None], Extent]:
+    places = {}
+    for key, place in storage_data.pairs():
+        index = _fields(key)
+        where = _fields(place)
+        if place.name != _STORAGE_INFO or where.get("transform_descriptors"):
+            raise _other_writer(folder.path)
+        if type(index["fqn"]) is not str or type(where["relative_path"]) is not str:
+            raise ValueError("it has a name that is no text")
+        file = folder.file(where["relative_path"])
+        offsets = None if index.get("offset") is None else _size(index["offset"])
+        with reading_file(file.path):
+            places[index["fqn"], offsets] = file.whole.part(where["offset"], where["length"])
+    if sum(place.size for place in places.values()) > sum(file.size for file in folder.opened.values()):
+        raise ValueError("its shards overlap in their files")
+    return places
+
+
+def _other_writer(path: Path) -> ImportRefusedError:
+    return ImportRefusedError(
+        path=path,
+        what="it was written with extensions, as safetensors or by another writer than `FileSystemWriter`",
+        fix="load the checkpoint with its own reader, and save it with `cw_snapshot.torch.Writer`",
+    )
+
+
+def _read_item(data: Extent) -> Any:
+    if not is_torch_file(data) and data.stream().read(9)[8:] == b"{":
+        raise _other_writer(data.file.path)
+    return read_torch_file(data)
+
+
+def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape | None], Extent]) -> Any:
+    properties = about["properties"]
+    named = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
+    if (dtype := named.name.removeprefix("torch.")) not in DTYPES:
+        return Unconvertible(f"a tensor of {named.name}")
+    whole = replace(unnamed_tensor(dtype, _size(about["size"])), name=name)
+    shards = []
+    for chunk in map(_fields, about["chunks"]):
+        box = Piece(name, dtype, whole.shape, _size(chunk["offsets"]), _size(chunk["sizes"]))
+        if not len(box.offsets) == len(box.sizes) == len(whole.shape):
+            raise ValueError(f"a shard of {name[:200]!r} has other dimensions than its tensor")
+        if not box.nbytes:
+            continue
+        found = _read_item(places.pop((name, box.offsets)))
+        if isinstance(found, Unconvertible):
+            return found
+        if not isinstance(found, FileTensor) or (found.whole.dtype, found.whole.shape) != (dtype, box.sizes):
+            raise ValueError(f"a shard of {name[:200]!r} is not the tensor that the metadata describes")
+        shards.append(FileShard(box, found.shards[0].data, found.shards[0].strides))
+    check_cover(whole, [shard.box for shard in shards])
+    return FileTensor(whole, shards)

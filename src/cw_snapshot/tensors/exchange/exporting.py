@@ -1,0 +1,267 @@
+"""Writing a checkpoint as a DCP folder, a `torch.save` file or a folder for `from_pretrained`."""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind, tensor_summary
+from cw_snapshot.tensors.engine_names import MODEL_CONFIG, EngineNames, is_adapter
+from cw_snapshot.tensors.errors import TensorsDamagedError
+from cw_snapshot.tensors.exchange import pretrained
+from cw_snapshot.tensors.exchange.dcp_folder import write_dcp_folder
+from cw_snapshot.tensors.exchange.errors import (
+    MALFORMED,
+    ExportRefusedError,
+    NotConvertibleError,
+    refuse_unsupported,
+)
+from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, nested, tag_of
+from cw_snapshot.tensors.exchange.stored import StoredState
+from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
+from cw_snapshot.tensors.exchange.torch_file import write_torch_file
+from cw_snapshot.tensors.folder import ADAPTER, MODEL, SafetensorsLayout
+from cw_snapshot.tensors.layout import Piece
+from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
+
+FORMS = ("dcp", "torch", "pretrained")
+_FilePath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class ExportedCheckpoint:
+    """What `export_checkpoint` has written."""
+
+    id: str
+    label: str | None
+    tensors: int
+    tensor_bytes: int
+    left_out: tuple[str, ...]
+    """The entries that `skip_unsupported` has left out, each as "name: reason"."""
+    classes: tuple[str, ...]
+    """What loading the export imports beyond the names that `torch.load` allows by default."""
+
+
+@dataclass(frozen=True)
+class _ExportPlan:
+    """An export that has passed all checks."""
+
+    tensors: list[Piece]
+    write: Callable[[Path], None]
+    classes: frozenset[str] = frozenset()
+
+
+def export_checkpoint(
+    repository: RepositoryLike,
+    name: str,
+    path: _FilePath,
+    *,
+    to: str,
+    checkpoint_id: str | None = None,
+    prefix: str | None = None,
+    files: _FilePath | None = None,
+    check: bool = True,
+    python: _FilePath | None = None,
+    skip_unsupported: bool = False,
+    key_file: _FilePath | None = None,
+    passphrase: str | None = None,
+    progress: Callable[[int, int], None] | None = None,
+) -> ExportedCheckpoint:
+    """Write a checkpoint of `name` to `path`, which must not exist, and appears only when it is whole.
+
+    Call it in one process, after `Writer.wait()` if that process saves.
+
+    :param to: "dcp" for `dcp.load`, "torch" for `torch.load`, or "pretrained" for `from_pretrained`.
+    :param checkpoint_id: a label or an id. The default is the latest.
+    :param prefix: for "pretrained", the key of the model's state. The default is `model` or `state_dict`, or
+        else all tensors.
+    :param files: for "pretrained", a folder with the config and the tokenizer. Its files replace those that
+        the checkpoint has.
+    :param check: for "pretrained", refuse if transformers would not find all of the model's weights.
+    :param python: for that check, a Python that has transformers. The default is this Python.
+    :param skip_unsupported: leave out the entries that can't be written, instead of refusing.
+    :param progress: is called with the bytes of tensors that were fetched, and the bytes of all.
+    """
+    if to not in FORMS:
+        raise UsageError(what=f"`to` is {to!r}: give one of {', '.join(FORMS)}")
+    if to != "pretrained" and (prefix, files, python, check) != (None, None, None, True):
+        raise UsageError(what="--prefix, --files, --python and --no-check are only for --to pretrained")
+    target = Path(path).expanduser().absolute()
+    _refuse_existing(target)
+    series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
+    commit = series.find(LATEST if checkpoint_id is None else str(checkpoint_id))
+    left_out: list[str] = []
+    fetched = 0
+
+    def count(nbytes: int) -> None:
+        nonlocal fetched
+        fetched += nbytes
+        if progress:
+            progress(fetched, total)
+
+    with series.reading(commit), _reporting(target):
+        entry = series.open(commit)
+        try:
+            stored = StoredState(entry, count)
+            if to == "pretrained":
+                plan = _plan_pretrained(stored, prefix, files, python, check)
+            else:
+                plan = (_plan_dcp if to == "dcp" else _plan_torch)(stored, left_out)
+        except MALFORMED as error:
+            raise TensorsDamagedError(entry=entry.name, what=str(error)[:300]) from error
+        refuse_unsupported([] if skip_unsupported else left_out, "exported")
+        total = sum(tensor.nbytes for tensor in plan.tensors)
+        with _appearing(target, total) as unfinished:
+            plan.write(unfinished)
+    label = tensor_summary(commit).get("label")
+    classes = tuple(sorted(plan.classes))
+    return ExportedCheckpoint(commit.snapshot, label, len(plan.tensors), total, tuple(left_out), classes)
+
+
+def _checked(value: Any, classes: set[str]) -> Any:
+    """Return the value if it can be pickled, and add the classes that it names."""
+    if tag_of(value) == "subclass":
+        raise NotConvertibleError(f"a tensor of the class {dotted(value['subclass'][:2])[:200]!a}")
+    builder = PickleBuilder()
+    builder.value(value)
+    classes.update(builder.classes)
+    return value
+
+
+def _plan_torch(stored: StoredState, left_out: list[str]) -> _ExportPlan:
+    state = nested(stored.flat)
+    builder = PickleBuilder()
+    try:
+        pickled = builder.document(converted(state, partial(_checked, classes=set()), left_out))
+    except NotConvertibleError as refusal:
+        raise ExportRefusedError(what=f"it holds {refusal}", fix="export it with --to dcp") from None
+    tensors = [one for one in builder.storages if isinstance(one, Piece)]
+
+    def write(path: Path) -> None:
+        with _create(path) as file:
+            write_torch_file(file, builder, pickled, stored.reading(tensors))
+
+    return _ExportPlan(tensors, write, frozenset(builder.classes))
+
+
+def _plan_dcp(stored: StoredState, left_out: list[str]) -> _ExportPlan:
+    classes: set[str] = set()
+    entries = stored.flat.entries
+    for name, value in list(entries.items()):
+        try:
+            _checked(value, classes)
+        except NotConvertibleError as refusal:
+            left_out.append(described(name, refusal))
+            del entries[name]
+
+    def write(path: Path) -> None:
+        path.mkdir()
+        write_dcp_folder(path, stored, _create)
+
+    return _ExportPlan([one for one in entries.values() if isinstance(one, Piece)], write, frozenset(classes))
+
+
+def _plan_pretrained(
+    stored: StoredState, prefix: str | None, folder: _FilePath | None, python: _FilePath | None, check: bool
+) -> _ExportPlan:
+    state = nested(stored.flat)
+    own = pretrained.stored_files(state)
+    files = own | (pretrained.files_in(Path(folder).expanduser()) if folder is not None else {})
+    tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
+    if check and not is_adapter(files):
+        own_names = prefix in (None, pretrained.MODEL_KEY, f"{pretrained.MODEL_KEY}.")
+        trusted = own_names and own.get(MODEL_CONFIG) == files[MODEL_CONFIG]
+        other_python = None if python is None else os.fspath(python)
+        pretrained.check_names(tensors, files[MODEL_CONFIG], other_python, trusted=trusted)
+    layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
+    header = layout.new_header(EngineNames())
+    ordered = [tensors[tensor.name] for tensor in layout.tensors]
+
+    def write(path: Path) -> None:
+        path.mkdir()
+        for name, data in files.items():
+            with _create(path / name) as file:
+                file.write(data)
+        blocks = stored.reading(ordered)
+        with _create(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
+            file.write(header)
+            for tensor in ordered:
+                file.writelines(blocks(tensor))
+
+    return _ExportPlan(ordered, write)
+
+
+def _create(path: Path) -> BinaryIO:
+    return path.open("xb")
+
+
+def _refuse_existing(target: Path) -> None:
+    if os.path.lexists(target):
+        raise ExportRefusedError(what=f"{target} exists", fix="give a path that does not exist yet")
+
+
+@contextmanager
+def _reporting(target: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ExportRefusedError(
+            what=f"{error.filename or target}: {error.strerror or error}",
+            fix="check the paths, their permissions and the free space",
+        ) from error
+
+
+@contextmanager
+def _appearing(target: Path, nbytes: int) -> Iterator[Path]:
+    """Yield a path beside `target` to create. When the block has ended, make that durable and rename it."""
+    if (free := shutil.disk_usage(target.parent).free) < nbytes:
+        raise ExportRefusedError(
+            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free >> 20} MiB free",
+            fix="free some space, or give a path on another file system",
+        )
+    unfinished = target.with_name(f".{target.name[:50]}.unfinished-{secrets.token_hex(4)}")
+    try:
+        yield unfinished
+        for path in [*(unfinished.iterdir() if unfinished.is_dir() else ()), unfinished]:
+            _sync(path)
+        _rename(unfinished, target)
+        _sync(target.parent)
+    finally:
+        if unfinished.is_dir():
+            shutil.rmtree(unfinished, ignore_errors=True)
+        else:
+            unfinished.unlink(missing_ok=True)
+
+
+def _rename(unfinished: Path, target: Path) -> None:
+    """Never replace data: `link` fails if the name is taken, and a folder replaces only an empty folder."""
+    _refuse_existing(target)
+    if not unfinished.is_dir():
+        try:
+            os.link(unfinished, target)
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):  # no hard links there
+                raise
+        else:
+            return
+    unfinished.rename(target)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some file systems can't sync a folder
+            raise
+    finally:
+        os.close(descriptor)

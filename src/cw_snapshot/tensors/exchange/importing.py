@@ -1,0 +1,250 @@
+"""Making a checkpoint of a DCP folder, a `torch.save` file, or a folder that `from_pretrained` reads."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.errors import UsageError
+from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.storage.format.commit import is_snapshot_id
+from cw_snapshot.storage.format.manifest import MAX_HEADER_SIZE
+from cw_snapshot.tensors.exchange import pretrained
+from cw_snapshot.tensors.exchange.dcp_folder import METADATA, read_dcp_folder
+from cw_snapshot.tensors.exchange.errors import ImportRefusedError, NotConvertibleError, refuse_unsupported
+from cw_snapshot.tensors.exchange.inputs import FileTensor, InputFile, InputFolder
+from cw_snapshot.tensors.exchange.nesting import (
+    MODULE_STATE,
+    FlatState,
+    Unconvertible,
+    converted,
+    described,
+    flattened,
+    is_taken_apart,
+    leaves,
+    tag_of,
+)
+from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file
+from cw_snapshot.tensors.layout import ByteArray
+from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
+
+MAX_INLINE = 32 << 20
+"""The most bytes of tensors within values that DCP keeps whole, such as a Namespace."""
+_GROWTH = 64
+_ALLOWANCE = 256 << 20
+"""Tensors may share and repeat bytes. All together may have `_GROWTH` times the files' bytes, and this."""
+_VALUE = "value"
+"""The entry that holds a saved object that is no mapping."""
+_FilePath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class ImportedCheckpoint:
+    """What `import_checkpoint` has stored."""
+
+    id: str
+    label: str
+    form: str
+    """One of `exporting.FORMS`."""
+    tensors: int
+    tensor_bytes: int
+    left_out: tuple[str, ...]
+    """The entries that `skip_unsupported` has left out, each as "name: reason"."""
+    unread: tuple[str, ...]
+    """What else the folder has, such as the Trainer's optimizer.pt."""
+
+
+@dataclass(frozen=True)
+class _FoundState:
+    form: str
+    flat: FlatState
+    file_bytes: int
+    unread: tuple[str, ...] = ()
+
+
+def import_checkpoint(
+    repository: RepositoryLike,
+    name: str,
+    path: _FilePath,
+    *,
+    label: str | None = None,
+    skip_unsupported: bool = False,
+    follow_links: bool = False,
+    key_file: _FilePath | None = None,
+    passphrase: str | None = None,
+    progress: Callable[[int, int], None] | None = None,
+) -> ImportedCheckpoint:
+    """Store the file or folder at `path` as the newest checkpoint of `name`. No code of its author is run.
+
+    The tensors of a folder for `from_pretrained`, or of a safetensors file, get the key `model`.
+
+    :param label: the default is the last part of `path`.
+    :param skip_unsupported: leave out the entries of unknown classes, instead of refusing.
+    :param follow_links: follow symbolic links that lead out of the folder.
+    :param progress: is called with the bytes of tensors that were read, and the bytes of all.
+    """
+    source = Path(path).expanduser().absolute()
+    label = source.name if label is None else str(label)
+    if label in ("", LATEST) or is_snapshot_id(label):
+        raise UsageError(what=f"no load could ask for the label {label!r}: give another with --label")
+    series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
+    series.previous()  # a name that holds something else is refused before the files are read
+    left_out: list[str] = []
+    try:
+        found = _read(source, follow_links, left_out)
+        refuse_unsupported(left_out if not (skip_unsupported and found.flat.entries) else [], "imported")
+        tensors = {name: one for name, one in found.flat.entries.items() if isinstance(one, FileTensor)}
+        total = sum(map(len, tensors.values()))
+        values = _manifest_values(found, total)
+        tally = _Tally(total, progress)
+        pieces = {replace(one.whole, name=name): _CountedTensor(one, tally) for name, one in tensors.items()}
+        stored = series.write(0, pieces, values)
+    except NotConvertibleError as refusal:
+        raise ImportRefusedError(
+            path=source,
+            what=str(refusal),
+            fix="if you trust its author, load it with torch, and save a dict of plain tensors and values",
+        ) from None
+    except OSError as error:
+        raise ImportRefusedError(
+            path=source,
+            what=f"{error.filename or source}: {error.strerror or error}",
+            fix="check the path and its permissions",
+        ) from error
+    commit = series.commit([stored], label)
+    return ImportedCheckpoint(
+        commit.snapshot, label, found.form, len(tensors), total, tuple(left_out), found.unread
+    )
+
+
+def _read(source: Path, follow_links: bool, left_out: list[str]) -> _FoundState:
+    if not source.is_dir():
+        file = InputFile(source)
+        if is_torch_file(file.whole):
+            return _FoundState("torch", _flat(read_torch_file(file.whole), left_out), file.size)
+        if not pretrained.is_safetensors(file):
+            raise _unknown_form(source, "neither `torch.save` nor safetensors has written it")
+        state = {"dict": [[pretrained.MODEL_KEY, pretrained.read_safetensors(file)]]}
+        return _FoundState("pretrained", _flat(state, left_out), file.size)
+    folder = InputFolder(source, follow_links=follow_links)
+    if METADATA in folder.names:
+        form = "dcp"
+        flat = read_dcp_folder(folder, left_out)
+        for name, value in list(flat.entries.items()):
+            try:
+                _supported(value)
+            except NotConvertibleError as refusal:
+                left_out.append(described(name, refusal))
+                del flat.entries[name]
+    elif weights := pretrained.weights_file(folder):
+        form = "pretrained"
+        flat = _flat(pretrained.read_pretrained(folder, weights), left_out)
+    elif any(name.endswith(".distcp") for name in folder.names):
+        raise _unknown_form(source, f"it has no {METADATA}, which DCP writes last and `cp *` leaves out")
+    else:
+        raise _unknown_form(source, f"it has no {METADATA}, and no weights that `from_pretrained` would read")
+    unread = tuple(name for name in folder.names if name not in folder.opened and not name.startswith("."))
+    return _FoundState(form, flat, sum(file.size for file in folder.opened.values()), unread)
+
+
+def _unknown_form(source: Path, what: str) -> ImportRefusedError:
+    fix = "give a whole DCP folder, a file of `torch.save`, or a folder of `save_pretrained`"
+    return ImportRefusedError(path=source, what=what, fix=fix)
+
+
+def _supported(value: Any) -> Any:
+    for leaf in leaves(value):
+        if isinstance(leaf, Unconvertible):
+            raise NotConvertibleError(leaf.what)
+    return value
+
+
+def _flat(state: Any, left_out: list[str]) -> FlatState:
+    if isinstance(state, Unconvertible):
+        raise NotConvertibleError(f"reading it would run {state.what}")
+    if is_taken_apart(state):
+        flat = flattened(converted(state, _supported, left_out))
+    else:
+        flat = flattened(converted({"dict": [[_VALUE, state]]}, _supported, left_out))
+        flat.outline = flat.outline["dict"][0][1] if flat.entries else None
+    # The modules' versions belong to no entry, so they can't be left out.
+    for leaf in leaves([flat.outline, *(one for one in flat.entries.values() if type(one) is dict)]):
+        if isinstance(leaf, Unconvertible):
+            raise NotConvertibleError(f"reading it would run {leaf.what}")
+    return flat
+
+
+def _manifest_values(found: _FoundState, tensor_bytes: int) -> dict[str, Any]:
+    """Return the manifest's `values`. Refuse a state that is empty, is a bomb, or fits no manifest."""
+    flat = found.flat
+    if not flat.entries:
+        raise NotConvertibleError("it holds no tensor and no value")
+    if tensor_bytes > _GROWTH * found.file_bytes + _ALLOWANCE:
+        raise NotConvertibleError(f"its {found.file_bytes} bytes expand to {tensor_bytes} bytes of tensors")
+    objects = {name: one for name, one in flat.entries.items() if not isinstance(one, FileTensor)}
+    if sum(len(one) for one in leaves([objects, flat.outline]) if isinstance(one, FileTensor)) > MAX_INLINE:
+        raise NotConvertibleError(
+            f"it has more than {MAX_INLINE >> 20} MiB of tensors outside dicts and lists"
+        )
+    values = {
+        "objects": {name: _inline(one, keep_versions=False) for name, one in objects.items()},
+        "paths": {name: list(flat.paths.get(name, (name,))) for name in flat.entries},
+    }
+    if flat.outline is not None:
+        values["outline"] = _inline(flat.outline, keep_versions=True)
+    size = sum(map(len, json.JSONEncoder(separators=(",", ":")).iterencode(values)))
+    if size + sum(len(name) + 100 for name in flat.entries) > MAX_HEADER_SIZE:
+        raise NotConvertibleError(
+            f"its names and its values beside tensors exceed {MAX_HEADER_SIZE >> 20} MiB"
+        )
+    return values
+
+
+def _inline(value: Any, *, keep_versions: bool) -> Any:
+    """Return plain JSON, in which each tensor has its bytes. A Reader knows no modules' versions."""
+    if isinstance(value, FileTensor):
+        text = base64.b64encode(value[:].data).decode()
+        return {"torch.Tensor": [value.whole.dtype, list(value.whole.shape), text]}
+    if type(value) is list:
+        return [_inline(one, keep_versions=keep_versions) for one in value]
+    if (tag := tag_of(value)) is None:
+        return value
+    if tag == MODULE_STATE and not keep_versions:
+        return {"OrderedDict": _inline(value[tag][0], keep_versions=False)}
+    return {tag: _inline(value[tag], keep_versions=keep_versions)}
+
+
+class _Tally:
+    """Adds up what the writer's threads have read."""
+
+    def __init__(self, total: int, progress: Callable[[int, int], None] | None) -> None:
+        self._total = total
+        self._progress = progress
+        self._done = 0
+        self._lock = threading.Lock()
+
+    def add(self, nbytes: int) -> None:
+        with self._lock:
+            self._done = min(self._done + nbytes, self._total)
+            if self._progress:
+                self._progress(self._done, self._total)
+
+
+@dataclass(frozen=True)
+class _CountedTensor:
+    tensor: FileTensor
+    tally: _Tally
+
+    def __len__(self) -> int:
+        return len(self.tensor)
+
+    def __getitem__(self, wanted: slice) -> ByteArray:
+        data = self.tensor[wanted]
+        self.tally.add(len(data))
+        return data

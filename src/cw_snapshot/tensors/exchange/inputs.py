@@ -1,0 +1,225 @@
+"""The files that an import reads, and the tensors in those files."""
+
+from __future__ import annotations
+
+import io
+import math
+import os
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from cw_snapshot.tensors.exchange.boxes import boxes_between, dense_strides, position
+from cw_snapshot.tensors.exchange.errors import ImportDamagedError, ImportRefusedError
+from cw_snapshot.tensors.layout import DTYPES, MAX_DIMENSIONS, MAX_TENSOR_SIZE, ByteArray, Piece, Shape
+
+_LONGEST_READ = 4 << 20
+_CHEAP_READ = 64 << 10
+"""Reading this many bytes in vain costs about as much as another call."""
+
+
+class InputFile:
+    """A regular file that must not change during the import.
+
+    Each read opens the file again, because a DCP folder may have more files than a process has descriptors.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._real = os.path.realpath(path)
+        found = path.stat()
+        if not stat.S_ISREG(found.st_mode):
+            raise ImportRefusedError(path=path, what="it is no regular file", fix="give a file or a folder")
+        self.size = found.st_size
+        self._identity = _identity(found)
+
+    def read_into(self, at: int, target: memoryview) -> None:
+        descriptor = os.open(self._real, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            while target and (count := os.preadv(descriptor, [target], at)):
+                at += count
+                target = target[count:]
+            if target or _identity(os.fstat(descriptor)) != self._identity:
+                raise ImportDamagedError(file=self.path, what="it has changed during the import")
+        finally:
+            os.close(descriptor)
+
+    @property
+    def whole(self) -> Extent:
+        return Extent(self, 0, self.size)
+
+
+def _identity(found: os.stat_result) -> tuple[int, ...]:
+    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns
+
+
+class InputFolder:
+    """A folder whose files name each other. No name leads out of the folder.
+
+    :param follow_links: accept symbolic links to files elsewhere, as Hugging Face's cache has them.
+    """
+
+    def __init__(self, path: Path, *, follow_links: bool) -> None:
+        self.path = path
+        self.names = sorted(one.name for one in path.iterdir())
+        self._real = Path(os.path.realpath(path))
+        self._follow_links = follow_links
+        self.opened: dict[str, InputFile] = {}
+
+    def file(self, name: str) -> InputFile:
+        if name not in self.opened:
+            self.opened[name] = self._open(name)
+        return self.opened[name]
+
+    def _open(self, name: str) -> InputFile:
+        if name.startswith("/") or ".." in name.split("/") or "\0" in name:
+            raise ImportRefusedError(
+                path=self.path,
+                what=f"it names the file {name[:200]!r}, which is outside the folder",
+                fix="don't trust this folder: neither DCP nor transformers writes such a name",
+            )
+        if not self._follow_links and not Path(os.path.realpath(self.path / name)).is_relative_to(self._real):
+            raise ImportRefusedError(
+                path=self.path,
+                what=f"{name[:200]!r} is a symbolic link that leads out of the folder",
+                fix="if you trust the links, as in Hugging Face's cache, add --follow-links",
+            )
+        if not (self.path / name).exists():
+            raise ImportDamagedError(file=self.path, what=f"its file {name[:200]!r} is missing")
+        return InputFile(self.path / name)
+
+
+@dataclass(frozen=True)
+class Extent:
+    """`size` bytes of a file, from `at` on."""
+
+    file: InputFile
+    at: int
+    size: int
+
+    def part(self, at: int, size: int) -> Extent:
+        """Return a part of these bytes. Raises ValueError if the part reaches beyond them."""
+        if type(at) is not int or type(size) is not int or not 0 <= at <= at + size <= self.size:
+            raise ValueError("it refers to bytes beyond the end of its data")
+        return Extent(self.file, self.at + at, size)
+
+    def read(self) -> bytearray:
+        data = bytearray(self.size)
+        self.file.read_into(self.at, memoryview(data))
+        return data
+
+    def stream(self) -> io.BufferedReader:
+        return io.BufferedReader(_ExtentStream(self))
+
+
+class _ExtentStream(io.RawIOBase):
+    def __init__(self, extent: Extent) -> None:
+        self._extent = extent
+        self._at = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        at = offset + (0, self._at, self._extent.size)[whence]
+        if not 0 <= at <= self._extent.size:
+            raise OSError("a position outside the data")
+        self._at = at
+        return at
+
+    def readinto(self, buffer: Any) -> int:
+        target = memoryview(buffer)[: self._extent.size - self._at]
+        self._extent.file.read_into(self._extent.at + self._at, target)
+        self._at += len(target)
+        return len(target)
+
+
+def checked_shape(sizes: object) -> Shape:
+    """Return the sizes, strides or offsets that a file gives. Anything else raises ValueError."""
+    if not isinstance(sizes, tuple | list) or len(sizes) >= MAX_DIMENSIONS:
+        raise ValueError("a tensor's shape is no short list")
+    if not all(type(size) is int and 0 <= size <= MAX_TENSOR_SIZE for size in sizes):
+        raise ValueError("a tensor's shape has an impossible number")
+    return tuple(sizes)
+
+
+def unnamed_tensor(dtype: str, shape: object) -> Piece:
+    """Return the piece that is a whole tensor of a file. An impossible tensor raises ValueError."""
+    whole = Piece.of_whole("", dtype, checked_shape(shape))
+    if math.prod(max(size, 1) for size in whole.shape) * DTYPES[dtype].width > MAX_TENSOR_SIZE:
+        raise ValueError("a tensor is impossibly large")
+    return whole
+
+
+@dataclass(frozen=True)
+class FileShard:
+    """A box of a tensor, whose first element is the first of `data`. `strides` are in elements."""
+
+    box: Piece
+    data: Extent
+    strides: Shape
+
+    def __post_init__(self) -> None:
+        if len(self.strides) != len(self.box.sizes):
+            raise ValueError("a tensor's strides don't fit its shape")
+        if self.box.nbytes and self._span(self.box) > self.data.size:
+            raise ValueError("a tensor reaches beyond its data")
+
+    def gather(self, part: Piece, target: ByteArray) -> None:
+        """Fill `target`, which is shaped as `Piece.view` returns it, with a box of this shard."""
+        span = self._span(part)
+        data = self.data.part(position(self.box, part, self.strides), span)
+        steps = zip(part.sizes, self.strides, dense_strides(part.sizes), strict=True)
+        if target.flags.c_contiguous and all(size == 1 or own == dense for size, own, dense in steps):
+            data.file.read_into(data.at, target.reshape(-1).data)
+        elif span <= min(_LONGEST_READ, 8 * part.nbytes + _CHEAP_READ):
+            strides = (*(stride * part.width for stride in self.strides), 1)
+            element = f"V{part.width}"  # numpy copies whole elements many times faster than their bytes
+            source: ByteArray = np.ndarray(target.shape, np.uint8, data.read(), strides=strides)
+            target.view(element)[...] = source.view(element)
+        else:
+            # Halving the dimension that reaches farthest through the file shortens the reads most.
+            axis = max(range(len(part.sizes)), key=lambda at: (part.sizes[at] - 1) * self.strides[at])
+            half = part.sizes[axis] // 2
+            for start, end in ((0, half), (half, part.sizes[axis])):
+                offsets = _with(part.offsets, axis, part.offsets[axis] + start)
+                smaller = replace(part, offsets=offsets, sizes=_with(part.sizes, axis, end - start))
+                self.gather(smaller, target[(*[slice(None)] * axis, slice(start, end))])
+
+    def _span(self, part: Piece) -> int:
+        steps = zip(part.sizes, self.strides, strict=True)
+        return (1 + sum((size - 1) * stride for size, stride in steps)) * part.width
+
+
+def _with(shape: Shape, axis: int, number: int) -> Shape:
+    return (*shape[:axis], number, *shape[axis + 1 :])
+
+
+@dataclass(frozen=True, eq=False)
+class FileTensor:
+    """A tensor in files. A slice of it reads those of its bytes, in C order. Threads may share it."""
+
+    whole: Piece
+    shards: Sequence[FileShard]
+
+    def __len__(self) -> int:
+        return self.whole.nbytes
+
+    def __getitem__(self, wanted: slice) -> ByteArray:
+        start, end, _ = wanted.indices(len(self))
+        first = start - start % self.whole.width
+        data = np.empty(max(end + -end % self.whole.width - first, 0), np.uint8)
+        filled = 0
+        for box in boxes_between(self.whole, first, first + len(data)):
+            for shard in self.shards:
+                if common := shard.box.overlap(box):
+                    shard.gather(common, box.view(data[filled : filled + box.nbytes], common))
+            filled += box.nbytes
+        return data[start - first : end - first]

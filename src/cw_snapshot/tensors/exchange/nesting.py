@@ -1,0 +1,301 @@
+"""A state as one nested value, and as the flat entries that DCP and a checkpoint have. Pure.
+
+DCP makes an entry of each leaf, named by its keys joined with dots. That loses empty dicts, the types of keys
+and the types of containers. So an import also stores an *outline*: the nested value, with `{"entry": NAME}`
+for each leaf.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from cw_snapshot.tensors.exchange.errors import NotConvertibleError
+from cw_snapshot.tensors.exchange.inputs import FileTensor
+from cw_snapshot.tensors.layout import Piece
+
+MAX_DEPTH = 64
+MODULE_STATE = "state_dict"
+"""The form `[pairs, versions]` of an OrderedDict with the attribute `_metadata`, as modules return it."""
+LIGHTNING = "lightning"
+_ADAPTERS = {LIGHTNING: "state_dict", "transformers": "model", "accelerate": "model"}
+"""The entries in which adapters store `(outline, places, _metadata)`, each with the key of the model."""
+_ENTRY = "entry"
+_PAIRS_AT = {"dict": None, "OrderedDict": None, "Counter": None, "defaultdict": 1, MODULE_STATE: 0}
+_LARGE_TUPLE = 1 << 20
+"""A tuple with more bytes of tensors is taken apart. DCP keeps a tuple whole, but a manifest is small."""
+_LONGEST_GAP = 1 << 10
+_LEFT_OUT = object()
+
+KeyPath = tuple[str | int, ...]
+
+
+@dataclass(frozen=True)
+class Unconvertible:
+    """Stands for an object whose class is not in the table."""
+
+    what: str
+
+
+@dataclass
+class FlatState:
+    """A state's tensors and other values by name."""
+
+    entries: dict[str, Any] = field(default_factory=dict)
+    paths: dict[str, KeyPath] = field(default_factory=dict)
+    outline: Any = None
+
+    def add(self, path: KeyPath, value: Any) -> str:
+        """Add an entry and return its name. Raises `NotConvertibleError` if that name is taken."""
+        name = dotted(path)
+        if name in self.entries:
+            raise NotConvertibleError(f"two of its entries would both have the name {name[:200]!a}")
+        self.entries[name] = value
+        self.paths[name] = path
+        return name
+
+
+def dotted(path: Sequence[object]) -> str:
+    return ".".join(map(str, path))
+
+
+def parse_path(path: object) -> KeyPath:
+    if not isinstance(path, list | tuple) or not 0 < len(path) <= MAX_DEPTH:
+        raise ValueError("a key's path is no short list")
+    if not all(type(key) is str or (type(key) is int and 0 <= key < 1 << 32) for key in path):
+        raise ValueError("a key's path is not made of names and indexes")
+    return tuple(path)
+
+
+def tag_of(value: Any) -> str | None:
+    return next(iter(value), None) if type(value) is dict else None
+
+
+def is_tensor(value: object) -> bool:
+    return isinstance(value, Piece | FileTensor)
+
+
+def leaves(value: Any) -> Iterator[Any]:
+    if type(value) in (list, dict):
+        for one in value.values() if type(value) is dict else value:
+            yield from leaves(one)
+    else:
+        yield value
+
+
+def pairs_of(value: Any) -> list[list[Any]] | None:
+    """Return a mapping's own list of keys and values, or None for any other value."""
+    if (tag := tag_of(value)) not in _PAIRS_AT:
+        return None
+    pairs: list[list[Any]] = value[tag] if _PAIRS_AT[tag] is None else value[tag][_PAIRS_AT[tag]]
+    return pairs
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Return those values of a mapping whose keys are text."""
+    return {key: one for key, one in pairs_of(value) or () if type(key) is str}
+
+
+def _children(value: Any) -> Sequence[tuple[str | int, Any]] | None:
+    """Return the keys and values of a container that is taken apart, or None for a leaf."""
+    if (pairs := pairs_of(value)) is not None:
+        if all(_is_plain(key) for key, _ in pairs):
+            return [(str(key), one) for key, one in pairs]
+    elif type(value) is list:
+        if any(is_tensor(one) or _children(one) is not None for one in value):
+            return list(enumerate(value))
+    elif tag_of(value) == "tuple":
+        sizes = (len(one) for one in leaves(value) if isinstance(one, FileTensor))
+        if sum(sizes) > _LARGE_TUPLE:
+            return list(enumerate(value["tuple"]))
+    return None
+
+
+def _is_plain(value: object) -> bool:
+    return value is None or isinstance(value, str | int | float)
+
+
+def rebuilt(value: Any, change: Callable[[KeyPath, Any], Any], path: KeyPath = ()) -> Any:
+    """Return a copy of the containers that are taken apart, with `change(path, leaf)` for each leaf."""
+    children = _children(value)
+    if children is None:
+        return change(path, value)
+    changed = [rebuilt(one, change, (*path, key)) for key, one in children]
+    if (old := pairs_of(value)) is None:
+        members = [None if one is _LEFT_OUT else one for one in changed]
+        return members if type(value) is list else {"tuple": members}
+    pairs = [[key, one] for (key, _), one in zip(old, changed, strict=True) if one is not _LEFT_OUT]
+    ((tag, parts),) = value.items()
+    at = _PAIRS_AT[tag]
+    return {tag: pairs if at is None else [*parts[:at], pairs, *parts[at + 1 :]]}
+
+
+def converted(value: Any, convert: Callable[[Any], Any], left_out: list[str]) -> Any:
+    """Convert each leaf of a mapping. Note in `left_out` those for which that raises `NotConvertibleError`.
+
+    A mapping loses such a leaf. A list gets None in its place, so that the indexes stay.
+    """
+
+    def change(path: KeyPath, leaf: Any) -> Any:
+        try:
+            return convert(leaf)
+        except NotConvertibleError as refusal:
+            if not path:
+                raise
+            left_out.append(described(dotted(path), refusal))
+            return _LEFT_OUT
+
+    return rebuilt(value, change)
+
+
+def described(name: str, why: object) -> str:
+    return f"{ascii(name[:200])[1:-1]}: {why}"
+
+
+def is_taken_apart(value: Any) -> bool:
+    """Return whether the value is a mapping whose keys can be the names of entries."""
+    return pairs_of(value) is not None and _children(value) is not None
+
+
+# --- from nested to flat ------------------------------------------------------------------------
+
+
+def flattened(state: Any) -> FlatState:
+    """Return the entries that DCP would make of a mapping, so that a Reader loads them into that mapping."""
+    flat = FlatState()
+    if "pytorch-lightning_version" in fields_of(state):
+        _flatten_for_lightning(state, flat)
+    else:
+        flat.outline = rebuilt(state, lambda path, leaf: {_ENTRY: flat.add(path, leaf)})
+    return flat
+
+
+def _flatten_for_lightning(state: Any, flat: FlatState) -> None:
+    """Store the state as the Lightning adapter does, so that a Trainer resumes from it."""
+    places = []
+
+    def outline(value: Any, place: list[Any]) -> Any:
+        if is_tensor(value):
+            places.append([flat.add((dotted(place),), value), {"tuple": place}])
+            return None
+        if type(value) is list:
+            return [outline(one, [*place, at]) for at, one in enumerate(value)]
+        if not is_taken_apart(value):
+            return value
+        copy = rebuilt(value, lambda _, leaf: leaf)
+        for pair in pairs_of(copy) or ():
+            pair[1] = outline(pair[1], [*place, pair[0]])
+        return copy
+
+    model = fields_of(state).get(_ADAPTERS[LIGHTNING])
+    versions = model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None
+    flat.add((LIGHTNING,), {"tuple": [outline(state, []), {"dict": places}, versions]})
+
+
+# --- from flat to nested ------------------------------------------------------------------------
+
+
+def nested(flat: FlatState) -> Any:
+    """Return the state as the mapping that was saved, as far as the entries tell."""
+    if flat.outline is not None:
+        return _filled(flat.outline, flat.entries)
+    entries = dict(flat.entries)
+    for key, model_key in _ADAPTERS.items():
+        match entries.get(key):
+            case {"tuple": [outline, {"dict": places}, *rest]} if is_taken_apart(outline):
+                del entries[key]
+                state = _put_together(outline, places, entries)
+                _note_versions(state, model_key, rest[0] if rest else None)
+                (pairs_of(state) or []).extend(_by_paths(entries, flat.paths)["dict"])
+                return state
+    return _by_paths(entries, flat.paths)
+
+
+def _filled(outline: Any, entries: Mapping[str, Any]) -> Any:
+    if type(outline) is list:
+        return [_filled(one, entries) for one in outline]
+    if (tag := tag_of(outline)) is None:
+        return outline
+    return entries[outline[tag]] if tag == _ENTRY else {tag: _filled(outline[tag], entries)}
+
+
+def _put_together(outline: Any, places: list[Any], entries: dict[str, Any]) -> Any:
+    """Return a copy of an adapter's outline, and move the entries that have a place into that copy."""
+    names = {repr(place["tuple"]): name for name, place in places}
+
+    def fill(value: Any, place: list[Any]) -> Any:
+        if value is None and repr(place) in names:
+            return entries.pop(names.pop(repr(place)))
+        if type(value) is list:
+            return [fill(one, [*place, at]) for at, one in enumerate(value)]
+        for pair in pairs_of(value) or ():
+            pair[1] = fill(pair[1], [*place, pair[0]])
+        return value
+
+    state = fill(_filled(outline, {}), [])
+    if names:
+        raise ValueError("its outline has no place for a tensor")
+    return state
+
+
+def _note_versions(state: Any, model_key: str, versions: Any) -> None:
+    if type(versions) is list:  # accelerate's has the versions of each model
+        versions = versions[0]
+    for pair in pairs_of(state) or ():
+        if pair[0] == model_key and versions is not None and pairs_of(pair[1]) is not None:
+            pair[1] = {MODULE_STATE: [pairs_of(pair[1]), versions]}
+
+
+class _Branch(dict[str | int, Any]):
+    """A container that paths lead through. Its keys are all indexes or all text."""
+
+
+def _by_paths(entries: Mapping[str, Any], paths: Mapping[str, KeyPath]) -> Any:
+    root = _Branch()
+    for name, value in entries.items():
+        *way, last = paths.get(name, (name,))
+        branch = root
+        for key in way:
+            branch = branch.setdefault(key, _Branch())
+            if type(branch) is not _Branch:
+                break
+        if type(branch) is not _Branch or last in branch:
+            raise ValueError(f"the path of {name[:200]!r} leads through another entry")
+        branch[last] = value
+    return _value_of(root)
+
+
+def _value_of(branch: Any) -> Any:
+    if type(branch) is not _Branch:
+        return branch
+    values = {key: _value_of(one) for key, one in branch.items()}
+    if indexes := [key for key in values if isinstance(key, int)]:
+        if len(indexes) < len(values) or max(indexes) > len(values) + _LONGEST_GAP:
+            raise ValueError("its paths don't describe a list")
+        # Only a mapping without leaves gives no entry.
+        return [values.get(at, {"dict": []}) for at in range(max(indexes) + 1)]
+    _restore_integer_keys(values)
+    return {"dict": [list(pair) for pair in values.items()]}
+
+
+def _restore_integer_keys(fields: dict[Any, Any]) -> None:
+    """Undo DCP's conversion of keys to text where torch needs integers, and takes text without an error.
+
+    With such keys an optimizer would begin with new moments, and MultiStepLR would never lower the rate.
+    """
+    if type(groups := fields.get("param_groups")) is list:
+        state = fields.setdefault("state", {"dict": []})
+        # `get_state_dict` names the parameters, and those names may be digits too.
+        if all(type(one) is int for group in groups for one in leaves(fields_of(group).get("params", []))):
+            fields["state"] = _with_integer_keys(state, "dict")
+    if "milestones" in fields and "last_epoch" in fields:
+        fields["milestones"] = _with_integer_keys(fields["milestones"], "Counter")
+
+
+def _with_integer_keys(value: Any, tag: str) -> Any:
+    if tag_of(value) != "dict":
+        return value
+    digits = re.compile(r"0|[1-9][0-9]{0,14}")
+    return {tag: [[int(key) if digits.fullmatch(str(key)) else key, one] for key, one in value["dict"]]}

@@ -1,0 +1,279 @@
+"""The folders of `save_pretrained` and `from_pretrained`, for models and for peft's adapters."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+import struct
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.storage.documents import JsonFields, parse_object
+from cw_snapshot.tensors.engine_names import (
+    ADAPTER_CONFIG,
+    MODEL_CONFIG,
+    adapter_names,
+    is_adapter,
+    unmerged_adapter_name,
+)
+from cw_snapshot.tensors.exchange.boxes import dense_strides
+from cw_snapshot.tensors.exchange.errors import ExportRefusedError, ImportRefusedError, reading_file
+from cw_snapshot.tensors.exchange.inputs import FileShard, FileTensor, InputFile, InputFolder, unnamed_tensor
+from cw_snapshot.tensors.exchange.nesting import KeyPath, Unconvertible, dotted, fields_of, rebuilt, tag_of
+from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file
+from cw_snapshot.tensors.folder import ADAPTER, MODEL, is_small_file
+from cw_snapshot.tensors.layout import DTYPES, Piece, unwrapped_names
+
+FILES = "pretrained_files"
+"""The entry with config.json and the like, as a tuple of (name, bytes)."""
+MODEL_KEY = "model"
+MAX_STORED_FILES = 40 << 20
+"""The most bytes of small files in a checkpoint. As base64 they must fit into a manifest."""
+_MAX_JSON = 100 << 20
+_MODEL_FILES = (MODEL, f"{MODEL}.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
+_ADAPTER_FILES = (ADAPTER, "adapter_model.bin")
+_DTYPES = {dtype.safetensors: name for name, dtype in DTYPES.items()}
+_PEFT_NAME = re.compile(r"base_model\.|prompt_embeddings$")
+_UNSAVED_PEFT_NAME = re.compile(r"\.(modules_to_save|original_module|lora_magnitude_vector\.[^.]+)\.")
+_CHECK_SECONDS = 600
+
+
+# --- reading ------------------------------------------------------------------------------------
+
+
+def weights_file(folder: InputFolder) -> str | None:
+    """Return the file that transformers or peft would read first, or None if the folder has none."""
+    adapter_first = is_adapter(folder.names)
+    order = (*_ADAPTER_FILES, *_MODEL_FILES) if adapter_first else (*_MODEL_FILES, *_ADAPTER_FILES)
+    return next((name for name in order if name in folder.names), None)
+
+
+def read_pretrained(folder: InputFolder, weights: str) -> Any:
+    """Return a state with the tensors under `MODEL_KEY`, and the small files under `FILES`."""
+    if weights.endswith(".json"):
+        model = _read_shards(folder, folder.file(weights))
+    else:
+        model = _read_weights(folder.file(weights))
+    small = {name: folder.file(name) for name in _small_files(folder)}
+    if sum(file.size for file in small.values()) > MAX_STORED_FILES:
+        raise ImportRefusedError(
+            path=folder.path,
+            what=f"its files beside the weights have more than {MAX_STORED_FILES >> 20} MiB",
+            fix=f"move {max(small, key=lambda name: small[name].size)} out of the folder",
+        )
+    files = [
+        {"tuple": [name, {"bytes": base64.b64encode(file.whole.read()).decode()}]}
+        for name, file in small.items()
+    ]
+    return {"dict": [[MODEL_KEY, model], [FILES, {"tuple": files}]]}
+
+
+def _small_files(folder: InputFolder) -> list[str]:
+    return [name for name in folder.names if is_small_file(name) and not (folder.path / name).is_dir()]
+
+
+def _read_weights(file: InputFile) -> Any:
+    return read_torch_file(file.whole) if is_torch_file(file.whole) else read_safetensors(file)
+
+
+def _read_shards(folder: InputFolder, index: InputFile) -> Any:
+    with reading_file(index.path):
+        if index.size > _MAX_JSON:
+            raise ValueError("it is too large for an index")
+        homes = JsonFields(parse_object(bytes(index.whole.read()))).mapping("weight_map")
+        shards = {name: _read_weights(folder.file(name)) for name in sorted(set(homes.values()))}
+        if refused := [one for one in shards.values() if isinstance(one, Unconvertible)]:
+            return refused[0]
+        found = {name: fields_of(shard) for name, shard in shards.items()}
+        if missing := [name for name, home in homes.items() if name not in found[home]]:
+            raise ValueError(f"the file that it names for {missing[0][:200]!r} lacks that tensor")
+    # transformers also loads tensors that the index does not list.
+    return {"dict": [[name, one] for fields in found.values() for name, one in fields.items()]}
+
+
+def is_safetensors(file: InputFile) -> bool:
+    return file.whole.stream().read(9)[8:] == b"{"
+
+
+def read_safetensors(file: InputFile) -> Any:
+    """Return the tensors as a mapping. The format has no checksum, so only the structure is checked."""
+    with reading_file(file.path):
+        (size,) = struct.unpack("<Q", file.whole.part(0, 8).read())
+        if size > _MAX_JSON:
+            raise ValueError("it begins neither as safetensors nor as `torch.save` begins a file")
+        table = dict(parse_object(bytes(file.whole.part(8, size).read())))
+        table.pop("__metadata__", None)
+        data = file.whole.part(8 + size, file.size - 8 - size)
+        pairs: list[list[Any]] = []
+        covered = 0
+        for name, about in sorted(table.items(), key=lambda row: row[1]["data_offsets"]):
+            start, end = about["data_offsets"]
+            part = data.part(start, end - start)
+            if start != covered:
+                raise ValueError("its tensors overlap or leave a gap")
+            covered = end
+            if (dtype := _DTYPES.get(str(about["dtype"]))) is None:
+                pairs.append([name, Unconvertible(f"a tensor of {str(about['dtype'])[:20]!a}")])
+                continue
+            whole = unnamed_tensor(dtype, about["shape"])
+            if whole.nbytes != part.size:
+                raise ValueError(f"the bytes of {name[:200]!r} don't fit its shape")
+            pairs.append([name, FileTensor(whole, [FileShard(whole, part, dense_strides(whole.shape))])])
+        if covered != data.size:
+            raise ValueError("it has bytes behind its last tensor")
+    return {"dict": pairs}
+
+
+# --- writing ------------------------------------------------------------------------------------
+
+
+def stored_files(state: Any) -> dict[str, bytes]:
+    """Return the small files that a state has. A wrong form raises one of `MALFORMED`."""
+    files = {}
+    for pair in fields_of(state).get(FILES, {"tuple": []})["tuple"]:
+        name, data = pair["tuple"]
+        if not is_small_file(name):
+            raise ValueError(f"{FILES} has {name[:200]!r}, which is no plain name of a small file")
+        files[name] = base64.b64decode(data["bytes"], validate=True)
+    return files
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    """Return the small files of a folder that the user has named."""
+    paths = [path for path in folder.iterdir() if is_small_file(path.name) and path.is_file()]
+    if sum(path.stat().st_size for path in paths) > _MAX_JSON:
+        raise ExportRefusedError(
+            what=f"the files of {folder} beside weights have more than {_MAX_JSON >> 20} MiB",
+            fix="give --files a folder with only config.json, the tokenizer and the like",
+        )
+    return {path.name: path.read_bytes() for path in paths}
+
+
+def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:
+    """Return the tensors under `prefix`, by the names that they have in the model."""
+    found: dict[KeyPath, Any] = {}
+
+    def note(path: KeyPath, leaf: Any) -> None:
+        if isinstance(leaf, Piece) or tag_of(leaf) == "subclass":
+            found[path] = leaf
+
+    rebuilt(state, note)
+    # By keys and not by names: a flat state of Llama has `model.norm.weight` beside `lm_head.weight`.
+    keys = sorted({str(path[0]) for path in found if len(path) > 1})
+    if prefix is None:
+        if "unfrozen" in keys:
+            raise ExportRefusedError(
+                what="it has trained parameters beside its adapter, which an adapter's folder can't hold",
+                fix="export it with --to torch, or add --prefix model to export the adapter alone",
+            )
+        prefix = next((key for key in (MODEL_KEY, "state_dict") if key in keys), "")
+    stem = prefix.removesuffix(".") + "." if prefix else ""
+    chosen = {
+        dotted(path).removeprefix(stem): one for path, one in found.items() if dotted(path).startswith(stem)
+    }
+    if not chosen:
+        firsts = sorted({dotted(path).partition(".")[0][:80] for path in found})
+        raise ExportRefusedError(
+            what=f"it has no tensors under {stem!r}", fix=f"give --prefix one of these: {firsts[:10]!a}"
+        )
+    for name, one in chosen.items():
+        if not isinstance(one, Piece) or DTYPES[one.dtype].safetensors is None:
+            kind = one.dtype if isinstance(one, Piece) else dotted(one["subclass"][:2])
+            raise ExportRefusedError(
+                what=f"safetensors can't hold {name[:200]!a}, a tensor of {kind[:200]!a}",
+                fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
+            )
+    return {plain: chosen[name] for name, plain in unwrapped_names(chosen).items()}
+
+
+def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str, Piece]:
+    """Return the tensors by the names that their loader reads, and keep only that loader's config in `files`.
+
+    :raises ExportRefusedError: the config is missing, or the names fit neither a model nor an adapter.
+    """
+    adapter = ADAPTER_CONFIG in files and all(_PEFT_NAME.match(name) for name in tensors)
+    files.pop(MODEL_CONFIG if adapter else ADAPTER_CONFIG, None)
+    if not adapter and MODEL_CONFIG not in files:
+        raise ExportRefusedError(
+            what=f"`from_pretrained` needs {MODEL_CONFIG}, or {ADAPTER_CONFIG} and peft's names",
+            fix="give --files a folder with the model's config and tokenizer",
+        )
+    wrong = unmerged_adapter_name(tensors, files)
+    if wrong := wrong or next(filter(_UNSAVED_PEFT_NAME.search, tensors), None):
+        raise ExportRefusedError(
+            what=f"it has a model with a peft adapter within. No loader reads names like {wrong[:200]!a}",
+            fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
+        )
+    if not adapter:
+        return dict(tensors)
+    renamed = {name: replace(one, name=name) for name, one in tensors.items()}
+    names = adapter_names(list(renamed.values()))
+    saved = {names.parts_of(renamed[name])[0][0]: one for name, one in tensors.items()}
+    if len(saved) < len(tensors):
+        raise ExportRefusedError(
+            what="it has several adapters, and a folder holds only one",
+            fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
+        )
+    return saved
+
+
+def check_names(tensors: Mapping[str, Piece], config: bytes, python: str | None, *, trusted: bool) -> None:
+    """Refuse unless transformers finds all of the model's weights among these tensors.
+
+    transformers makes up the weights that it does not find, and only warns. It is asked in another process,
+    which builds the model on the meta device.
+
+    :param python: a Python that has transformers. The default is this Python, if this has transformers.
+    :param trusted: the config was saved with these tensors. That suffices if transformers can't be asked.
+    """
+    answer = _ask_transformers(tensors, config, python)
+    if missing := answer.get("missing"):
+        raise ExportRefusedError(
+            what=f"transformers would fill {len(missing)} of the model's tensors with random numbers",
+            fix="name the model's key with --prefix, and its config with --files. If the model is meant to "
+            "lack these tensors, add --no-check",
+            evidence=[
+                f"it looks for {missing[:3]!a}",
+                f"the folder would have {list(tensors)[:3]!a}",
+            ],
+        )
+    if "missing" not in answer and (python or not trusted):
+        raise ExportRefusedError(
+            what=f"nothing shows that its tensors have the names that {MODEL_CONFIG} calls for. transformers "
+            "fills the tensors that it does not find with random numbers",
+            fix="name a Python that has transformers and accelerate with --python. Or add --no-check, and "
+            "look at `missing_keys` of `from_pretrained(..., output_loading_info=True)` yourself",
+            evidence=[f"transformers could not be asked: {answer['error'][:300]!a}"],
+        )
+
+
+def _ask_transformers(tensors: Mapping[str, Piece], config: bytes, python: str | None) -> dict[str, Any]:
+    if python is None and "transformers" not in sys.modules and find_spec("transformers") is None:
+        return {"error": "this Python does not have it"}
+    question = {
+        "config": config.decode(errors="replace"),
+        "tensors": [[name, one.dtype, one.shape] for name, one in tensors.items()],
+    }
+    isolated = ["-I"] if sys.flags.isolated and python is None else []
+    try:
+        done = subprocess.run(
+            [python or sys.executable, *isolated, Path(__file__).with_name("missing_weights.py")],
+            input=json.dumps(question).encode(),
+            env=os.environ | {"HF_HUB_OFFLINE": "1"},
+            capture_output=True,
+            timeout=_CHECK_SECONDS,
+            check=False,
+        )
+        if done.returncode:
+            lines = done.stderr.decode(errors="replace").strip().splitlines()
+            return {"error": lines[-1] if lines else f"status {done.returncode}"}
+        return {"missing": JsonFields(parse_object(done.stdout)).sequence("missing")}
+    except (OSError, ValueError, subprocess.TimeoutExpired) as error:
+        return {"error": str(error)}

@@ -1,0 +1,247 @@
+"""Writing a value as a pickle of protocol 2, which is all that `torch.load` reads with `weights_only`."""
+
+from __future__ import annotations
+
+import base64
+import pickle
+import re
+import struct
+import sys
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from typing import Any
+
+from cw_snapshot.tensors.exchange.boxes import dense_strides
+from cw_snapshot.tensors.exchange.errors import NotConvertibleError
+from cw_snapshot.tensors.exchange.inputs import unnamed_tensor
+from cw_snapshot.tensors.exchange.nesting import MODULE_STATE
+from cw_snapshot.tensors.layout import DTYPES, Piece
+
+STORAGES = {
+    "float64": "DoubleStorage",
+    "float32": "FloatStorage",
+    "float16": "HalfStorage",
+    "bfloat16": "BFloat16Storage",
+    "int64": "LongStorage",
+    "int32": "IntStorage",
+    "int16": "ShortStorage",
+    "int8": "CharStorage",
+    "uint8": "ByteStorage",
+    "bool": "BoolStorage",
+    "complex64": "ComplexFloatStorage",
+    "complex128": "ComplexDoubleStorage",
+}
+"""torch's classes of storages, by dtype. Newer dtypes have `UNTYPED_STORAGE`."""
+UNTYPED_STORAGE = "torch.storage.UntypedStorage"
+NUMPY_DTYPE = re.compile(r"[<>|]([biufcSU][1-9]\d{0,5}|[mM]8\[\w{1,12}\])", re.ASCII)
+_SAFE_BY_DEFAULT = re.compile(
+    r"torch\.(?!torch_version).*|collections\.(OrderedDict|Counter)|_codecs\.encode|"
+    r"builtins\.(bytearray|set|complex)"
+)
+"""Those of this module's own names that `torch.load` accepts with `weights_only=True`."""
+
+
+class Pickled(bytes):
+    """Opcodes that leave one object on the stack. As a leaf of a value, they are written as they are."""
+
+
+class PickleBuilder:
+    """Builds one pickle. A value's tensors are `Piece` leaves, or have their bytes in the value."""
+
+    def __init__(self) -> None:
+        self.storages: list[Piece | bytes] = []
+        """What the records `data/0`, `data/1` and so on must hold."""
+        self.classes: set[str] = set()
+        """The names that the pickle imports, and that `weights_only=True` refuses."""
+        self._memo = 0
+
+    def document(self, value: Any) -> bytes:
+        """Return the whole pickle. A value that no Writer has encoded raises one of `MALFORMED`."""
+        return pickle.PROTO + b"\2" + self.value(value) + pickle.STOP
+
+    def value(self, value: Any) -> bytes:
+        kind = type(value)
+        if kind is dict:
+            ((tag, parts),) = value.items()
+            if tag not in _FORMS:
+                raise NotConvertibleError(f"a value of the type {tag[:80]!a}")
+            return _FORMS[tag](self, parts)
+        if kind is list:
+            return pickle.EMPTY_LIST + self.batch(value, pickle.APPENDS)
+        if kind is tuple:
+            return pickle.MARK + b"".join(map(self.value, value)) + pickle.TUPLE
+        if kind is Piece:
+            return self.tensor(value, value)
+        if kind is bytes:
+            return self.call("_codecs.encode", value.decode("latin1"), "latin1")
+        return value if kind is Pickled else _plain(value)
+
+    def batch(self, values: Iterable[Any], opcode: bytes) -> bytes:
+        written = b"".join(map(self.value, values))
+        return pickle.MARK + written + opcode if written else b""
+
+    def pairs(self, pairs: Any) -> bytes:
+        return self.batch((part for key, one in pairs for part in (key, one)), pickle.SETITEMS)
+
+    def name(self, name: str) -> Pickled:
+        if not _SAFE_BY_DEFAULT.fullmatch(name):
+            self.classes.add(name)
+        module, _, last = name.rpartition(".")
+        return Pickled(pickle.GLOBAL + f"{module}\n{last}\n".encode())
+
+    def call(self, name: str, *arguments: Any) -> Pickled:
+        return Pickled(self.name(name) + self.value(arguments) + pickle.REDUCE)
+
+    def instance(self, name: str, state: Any) -> Pickled:
+        """Return opcodes that make an object without calling `__init__`, and then set its state."""
+        return Pickled(
+            self.name(name) + pickle.EMPTY_TUPLE + pickle.NEWOBJ + self.value(state) + pickle.BUILD
+        )
+
+    def tensor(self, piece: Piece, data: Piece | bytes) -> bytes:
+        typed = piece.dtype in STORAGES
+        kind = self.name(f"torch.{STORAGES[piece.dtype]}" if typed else UNTYPED_STORAGE)
+        count = piece.nbytes // piece.width if typed else piece.nbytes
+        storage = self.value(("storage", kind, str(len(self.storages)), "cpu", count)) + pickle.BINPERSID
+        self.storages.append(data)
+        hooks = self.call("collections.OrderedDict")
+        arguments = (Pickled(storage), 0, piece.sizes, dense_strides(piece.sizes), False, hooks)
+        if typed:
+            return self.call("torch._utils._rebuild_tensor_v2", *arguments)
+        return self.call("torch._utils._rebuild_tensor_v3", *arguments, self.dtype(piece.dtype))
+
+    def dtype(self, name: str) -> Pickled:
+        if name not in DTYPES:
+            raise ValueError(f"the dtype {name[:80]!r} is unknown")
+        return self.name(f"torch.{name}")
+
+    def own_class(self, module: str, name: str, arguments: Iterable[Any]) -> bytes:
+        """Return opcodes that call `__new__` of a class of the training's code.
+
+        Whoever wrote the checkpoint chose the name. NEWOBJ takes only a class, and never runs `__init__`.
+        Some classes of the standard library run code even so, such as `types.FunctionType`.
+        """
+        full = f"{module}.{name}"
+        importable = name.isidentifier() and all(part.isidentifier() for part in module.split("."))
+        if not importable or module.partition(".")[0] in sys.stdlib_module_names:
+            raise NotConvertibleError(f"{full[:200]!a}, a class that is nested or in the standard library")
+        self.classes.add(full)
+        return self.name(full) + self.value(tuple(arguments)) + pickle.NEWOBJ
+
+    def dataclass(self, parts: list[Any]) -> bytes:
+        module, name, fields = parts
+        self._memo += 1
+        slot = struct.pack("<I", self._memo)
+        made = self.own_class(module, name, ()) + pickle.LONG_BINPUT + slot
+        # The form of state that BUILD needs depends on `slots` and `frozen`, which are not stored. This way
+        # is right for every dataclass.
+        setter = self.call("builtins.getattr", self.name("builtins.object"), "__setattr__")
+        itself = Pickled(pickle.LONG_BINGET + slot)
+        calls = (setter + self.value((itself, key, one)) + pickle.REDUCE + pickle.POP for key, one in fields)
+        return made + b"".join(calls)
+
+
+def _plain(value: object) -> bytes:
+    if value is None:
+        return pickle.NONE
+    if isinstance(value, bool):
+        return pickle.NEWTRUE if value else pickle.NEWFALSE
+    if isinstance(value, str):
+        data = value.encode("utf-8", "surrogatepass")
+        return pickle.BINUNICODE + struct.pack("<I", len(data)) + data
+    if isinstance(value, float):
+        return pickle.BINFLOAT + struct.pack(">d", value)
+    if not isinstance(value, int):
+        raise ValueError(f"a value is of the class {type(value).__name__}")
+    if -(1 << 31) <= value < 1 << 31:
+        return pickle.BININT + struct.pack("<i", value)
+    data = value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True)
+    if len(data) < 256:
+        return pickle.LONG1 + bytes([len(data)]) + data
+    return pickle.LONG4 + struct.pack("<i", len(data)) + data
+
+
+def _data(text: str) -> bytes:
+    return base64.b64decode(text, validate=True)
+
+
+def _inline_tensor(builder: PickleBuilder, parts: list[Any]) -> bytes:
+    dtype, shape, text = parts
+    piece = unnamed_tensor(dtype, shape)
+    if len(data := _data(text)) != piece.nbytes:
+        raise ValueError("a tensor's bytes don't fit its shape")
+    return builder.tensor(piece, data)
+
+
+def _numpy_dtype(builder: PickleBuilder, text: str) -> Pickled:
+    # An array of objects would take its bytes for pointers.
+    if not NUMPY_DTYPE.fullmatch(text):
+        raise NotConvertibleError(f"a numpy array of {text[:20]!a}")
+    return builder.call("numpy.dtype", text)
+
+
+def _array(builder: PickleBuilder, parts: list[Any]) -> bytes:
+    dtype, shape, text = parts
+    empty = builder.call("numpy._core.multiarray._reconstruct", builder.name("numpy.ndarray"), (0,), b"b")
+    state = (1, tuple(shape), _numpy_dtype(builder, dtype), False, _data(text))
+    return empty + builder.value(state) + pickle.BUILD
+
+
+def _datetime(builder: PickleBuilder, text: str) -> bytes:
+    moment = datetime.fromisoformat(text)
+    packed = moment.__reduce__()[1][0]
+    if (offset := moment.utcoffset()) is None:
+        return builder.call("datetime.datetime", packed)
+    delta = builder.call("datetime.timedelta", offset.days, offset.seconds, offset.microseconds)
+    return builder.call("datetime.datetime", packed, builder.call("datetime.timezone", delta))
+
+
+def _defaultdict(builder: PickleBuilder, parts: list[Any]) -> bytes:
+    factory, pairs = parts
+    if factory not in (None, "int", "float", "list", "dict", "set"):
+        raise ValueError("a defaultdict has an unknown factory")
+    arguments = [builder.name(f"builtins.{factory}")] if factory else []
+    return builder.call("collections.defaultdict", *arguments) + builder.pairs(pairs)
+
+
+def _module_state(builder: PickleBuilder, parts: list[Any]) -> bytes:
+    pairs, versions = parts
+    state = {"dict": [["_metadata", versions]]}
+    return builder.value({"OrderedDict": pairs}) + builder.value(state) + pickle.BUILD
+
+
+_FORMS: dict[str, Callable[[PickleBuilder, Any], bytes]] = {
+    "int": lambda _, text: _plain(int(text, 16)),
+    "float": lambda _, text: _plain(float(text)),
+    "complex": lambda to, parts: to.call("builtins.complex", *parts),
+    "bytes": lambda to, text: to.value(_data(text)),
+    "bytearray": lambda to, text: to.call("builtins.bytearray", _data(text)),
+    "BytesIO": lambda to, text: to.call("_io.BytesIO", _data(text)),
+    "tuple": lambda to, parts: to.value(tuple(parts)),
+    "set": lambda to, parts: to.call("builtins.set", parts),
+    "frozenset": lambda to, parts: to.call("builtins.frozenset", parts),
+    "range": lambda to, parts: to.call("builtins.range", *parts),
+    "deque": lambda to, parts: to.call("collections.deque", *parts),
+    "dict": lambda to, pairs: pickle.EMPTY_DICT + to.pairs(pairs),
+    "OrderedDict": lambda to, pairs: to.call("collections.OrderedDict") + to.pairs(pairs),
+    MODULE_STATE: _module_state,
+    "Counter": lambda to, pairs: to.call("collections.Counter", {"dict": pairs}),
+    "defaultdict": _defaultdict,
+    "Namespace": lambda to, fields: to.instance("argparse.Namespace", fields),
+    "SimpleNamespace": lambda to, fields: to.instance("types.SimpleNamespace", fields),
+    "Path": lambda to, text: to.call("pathlib.PosixPath", text),
+    "datetime": _datetime,
+    "timedelta": lambda to, parts: to.call("datetime.timedelta", *parts),
+    "numpy.ndarray": _array,
+    "numpy.generic": lambda to, parts: to.call(
+        "numpy._core.multiarray.scalar", _numpy_dtype(to, parts[0]), _data(parts[2])
+    ),
+    "torch.Tensor": _inline_tensor,
+    "torch.Size": lambda to, parts: to.call("torch.Size", tuple(parts)),
+    "torch.dtype": PickleBuilder.dtype,
+    "torch.device": lambda to, text: to.call("torch.device", text),
+    "TorchVersion": lambda to, text: to.call("torch.torch_version.TorchVersion", text),
+    "enum": lambda to, parts: to.own_class(parts[0], parts[1], [parts[3]]),
+    "namedtuple": lambda to, parts: to.own_class(parts[0], parts[1], parts[3]),
+    "dataclass": PickleBuilder.dataclass,
+}

@@ -1,0 +1,90 @@
+"""Reading and writing what `torch.save` writes. A DCP folder holds one such file for each shard."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable
+from typing import Any, BinaryIO
+
+from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, read_archive
+from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
+from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES, STORAGE_DTYPES, PickleConverter, storage_of
+from cw_snapshot.tensors.exchange.inputs import Extent
+from cw_snapshot.tensors.exchange.nesting import Unconvertible
+from cw_snapshot.tensors.exchange.pickle_parser import PickleParser
+from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
+from cw_snapshot.tensors.layout import DTYPES, Piece
+
+Blocks = Callable[[Piece], Iterable[memoryview]]
+"""Returns a piece's bytes in order. A block is valid until the next is asked for."""
+_OLD_MAGIC = b"\x8a\x0a" + (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
+"""The number that the first pickle of the format before torch 1.6 holds. Many published models have that."""
+_HEAD = 32
+
+
+def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes, blocks: Blocks) -> None:
+    """Write a pickle, and the storages that its builder has noted, from the file's current position on."""
+    archive = ArchiveWriter(file)
+    for name, data in ((PICKLE, pickled), ("byteorder", b"little"), ("version", b"3\n")):
+        archive.add(name, len(data), [data])
+    for key, storage in enumerate(builder.storages):
+        if isinstance(storage, Piece):
+            archive.add(f"data/{key}", storage.nbytes, blocks(storage))
+        else:
+            archive.add(f"data/{key}", len(storage), [storage])
+    archive.finish()
+
+
+def is_torch_file(data: Extent) -> bool:
+    head = data.part(0, min(data.size, _HEAD)).read()
+    return head.startswith(MAGIC) or (head.startswith(b"\x80") and _OLD_MAGIC in head)
+
+
+def read_torch_file(data: Extent) -> Any:
+    """Return the saved value, with `FileTensor` and `Unconvertible` leaves."""
+    with reading_file(data.file.path):
+        if not is_torch_file(data):
+            raise ValueError("it does not begin as `torch.save` begins a file")
+        if data.part(0, len(MAGIC)).read() == MAGIC:
+            records = read_archive(data)
+            if "byteorder" in records:
+                _require_little_endian(data, records["byteorder"].stream().read(_HEAD) == b"little")
+            parser = PickleParser(records[PICKLE])
+            found = parser.parse()
+            size = parser.position
+            storages = {name.removeprefix("data/"): record for name, record in records.items()}
+        else:
+            parser = PickleParser(data)
+            found, size, storages = _read_old_format(data, parser)
+        converter = PickleConverter(size, storages.__getitem__)
+        value = converter.value(found)
+    # No ordinary pickle has a name that its value does not use, so nothing in such a file is trusted.
+    if (foreign := parser.names - KNOWN_NAMES) and not converter.refused:
+        return Unconvertible(min(foreign))
+    return value
+
+
+def _read_old_format(data: Extent, parser: PickleParser) -> tuple[Any, int, dict[str, Extent]]:
+    """Read five pickles, and then for each storage its number of elements and its bytes."""
+    _, _, system, found, keys = (parser.parse() for _ in range(5))
+    _require_little_endian(data, any(key == "little_endian" and one is True for key, one in system.pairs()))
+    kinds = {key: kind for kind, key, _ in map(storage_of, parser.persistent)}
+    size = parser.position
+    at = size
+    storages = {}
+    for key in keys:
+        if type(key) is not str or kinds.get(key) not in STORAGE_DTYPES:
+            raise ValueError("it has a storage of an unknown type")
+        (count,) = struct.unpack("<Q", data.part(at, 8).read())
+        storages[key] = data.part(at + 8, count * DTYPES[STORAGE_DTYPES[kinds[key]]].width)
+        at += 8 + storages[key].size
+    return found, size, storages
+
+
+def _require_little_endian(data: Extent, is_little_endian: bool) -> None:
+    if not is_little_endian:
+        raise ImportRefusedError(
+            path=data.file.path,
+            what="a big-endian machine wrote it",
+            fix="load the file with torch on this machine, and save it again",
+        )
