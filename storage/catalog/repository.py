@@ -387,7 +387,8 @@ class Repository:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
         # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
         for ref, error in damaged.items():
-            if ref > found[-1] and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
+            could_be_meant = ref > found[-1] or not newest
+            if could_be_meant and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
                 raise error
         if len(found) > 1 and not newest:
             candidates = [f"{ref.job}/{ref.snapshot}" for ref in found]

@@ -357,6 +357,35 @@ def slow_case_peft(repository: Repository, folder: Path) -> None:
     assert "base_layer" in refusal("export-refused", *export, to="pretrained", files=folder / "safe")
 
 
+def slow_case_trainer_and_accelerate(repository: Repository, folder: Path) -> None:
+    import accelerate
+    import transformers
+
+    from cw_snapshot.torch.accelerate import RepositoryCheckpointer
+    from cw_snapshot.torch.transformers import TrainerCheckpoints
+
+    model = tiny("gpt2")
+    rows = [{"input_ids": torch.arange(8), "labels": torch.arange(8)}] * 8
+    arguments = transformers.TrainingArguments(
+        str(folder / "output"), max_steps=2, save_steps=2, use_cpu=True
+    )
+    trainer = transformers.Trainer(model, arguments, train_dataset=rows)
+    TrainerCheckpoints(trainer, repository, "trainer")
+    trainer.train()
+    accelerator = accelerate.Accelerator(cpu=True)
+    accelerator.prepare(model)
+    checkpoints = RepositoryCheckpointer(accelerator, repository, "accelerate")
+    checkpoints.save_state("one")
+    checkpoints.wait()
+    for name in ("trainer", "accelerate"):
+        export_checkpoint(repository, name, folder / name, to="pretrained", check=False)
+        assert_loads_as(folder / name, model)
+        export_checkpoint(repository, name, folder / f"{name}.pt", to="torch")
+        assert_same(torch.load(folder / f"{name}.pt", weights_only=False)["model"], model.state_dict())
+    found = torch.load(folder / "trainer.pt", weights_only=False)["optimizer"]
+    assert_same(found, trainer.optimizer.state_dict())
+
+
 def slow_case_lightning(repository: Repository, folder: Path) -> None:
     import lightning
     from lightning.pytorch.demos.boring_classes import BoringModel

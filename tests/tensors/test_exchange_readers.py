@@ -193,6 +193,8 @@ def test_bombs(tmp_path: Path) -> None:
     }
     for words, pickled in bombs.items():
         assert words in refused("import-damaged", archive(tmp_path / "file", pickled))
+    long_names = {"k" * 1000: {"k" * 1000: dict.fromkeys(range(9))}}
+    assert "characters" in refused("import-refused", archive(tmp_path / "file", pickle.dumps(long_names)))
     with zipfile.ZipFile(tmp_path / "zip", "w", zipfile.ZIP_DEFLATED) as packed:
         packed.writestr("archive/data.pkl", bytes(1 << 20))
     assert "compressed" in refused("import-refused", tmp_path / "zip")

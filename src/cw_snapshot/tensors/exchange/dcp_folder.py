@@ -141,7 +141,8 @@ def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
                 raise ValueError("it lists more shards than it has bytes")
             flat.entries[name] = _read_tensor(name, fields, places)
         # Other planners than the default keep anything here, or nothing.
-        if getattr(paths := metadata.get("planner_data"), "name", None) == DICT:
+        paths = metadata.get("planner_data")
+        if isinstance(paths, PickledCall) and paths.name == DICT:
             flat.paths = {name: parse_path(path) for name, path in _by_name(paths) if name in flat.entries}
     return flat
 

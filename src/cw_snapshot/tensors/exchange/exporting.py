@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind, tensor_summary
-from cw_snapshot.tensors.engine_names import MODEL_CONFIG, EngineNames, is_adapter
+from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, EngineNames, is_adapter
 from cw_snapshot.tensors.errors import TensorsDamagedError
 from cw_snapshot.tensors.exchange import pretrained
 from cw_snapshot.tensors.exchange.dcp_folder import write_dcp_folder
@@ -25,7 +25,7 @@ from cw_snapshot.tensors.exchange.errors import (
     NotConvertibleError,
     refuse_unsupported,
 )
-from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, nested, tag_of
+from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, fields_of, nested, tag_of
 from cw_snapshot.tensors.exchange.stored import StoredState
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
 from cw_snapshot.tensors.exchange.torch_file import write_torch_file
@@ -177,11 +177,17 @@ def _plan_pretrained(
     own = pretrained.stored_files(state)
     files = own | (pretrained.files_in(Path(folder).expanduser()) if folder is not None else {})
     tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
-    if check and not is_adapter(files):
-        own_names = prefix in (None, pretrained.MODEL_KEY, f"{pretrained.MODEL_KEY}.")
-        trusted = own_names and own.get(MODEL_CONFIG) == files[MODEL_CONFIG]
-        other_python = None if python is None else os.fspath(python)
-        pretrained.check_names(tensors, files[MODEL_CONFIG], other_python, trusted=trusted)
+    config = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
+    key = pretrained.MODEL_KEY
+    own_names = key in fields_of(state) and prefix in (None, key, f"{key}.")
+    trusted = own_names and own.get(config) == files[config]
+    if check and config == MODEL_CONFIG:
+        pretrained.check_names(tensors, files[config], python, trusted=trusted)
+    elif check and not trusted:
+        raise ExportRefusedError(
+            what=f"its adapter was not saved with this {config}, and peft makes up missing tensors",
+            fix="if that is the training's configuration, add --no-check",
+        )
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
     header = layout.new_header(EngineNames())
     ordered = [tensors[tensor.name] for tensor in layout.tensors]

@@ -17,6 +17,7 @@ from cw_snapshot.tensors.exchange.inputs import Extent, FileShard, FileTensor, c
 from cw_snapshot.tensors.exchange.nesting import MAX_DEPTH, MODULE_STATE, Unconvertible
 from cw_snapshot.tensors.exchange.pickle_parser import DICT, PERSISTENT, PickledCall, PickledName
 from cw_snapshot.tensors.exchange.to_pickle import NUMPY_DTYPE, STORAGES, UNTYPED_STORAGE
+from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import DTYPES
 
 STORAGE_DTYPES = {f"torch.{name}": dtype for dtype, name in STORAGES.items()} | {UNTYPED_STORAGE: "uint8"}
@@ -26,6 +27,9 @@ _FACTORIES["builtins.long"] = "int"
 _PLAIN_TENSORS = ("torch.Tensor", "torch.nn.parameter.Parameter")
 _EXACT_INTEGERS = 1 << 53
 _COST_OF_A_VALUE = 8
+_COST_OF_A_TENSOR = 256
+_COST_PER_CHECK = 4 << 20
+_BYTES_PER_COST = 32
 _GROWTH = 64
 _ALLOWANCE = 1 << 20
 """A pickle may refer to one object many times. Its value may cost `_GROWTH` times its bytes, and this."""
@@ -60,6 +64,8 @@ class PickleConverter:
             self._depth -= 1
 
     def spend(self, cost: int) -> None:
+        if cost > self._budget % _COST_PER_CHECK and cost <= self._budget:
+            require_memory(_COST_PER_CHECK * _BYTES_PER_COST, "reading a pickle")
         self._budget -= cost
         if self._budget < 0:
             raise ValueError(f"its pickle expands to more than {_GROWTH} times its size")
@@ -117,6 +123,7 @@ class PickleConverter:
         return base64.b64encode(self.data(found)).decode()
 
     def tensor(self, call: PickledCall) -> FileTensor:
+        self.spend(_COST_OF_A_TENSOR)
         storage, offset, shape, strides, _, _, *rest = call.arguments
         if storage.name != PERSISTENT:
             raise NotConvertibleError(f"a tensor in {storage.name}")

@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,8 @@ MAX_INLINE = 32 << 20
 _GROWTH = 64
 _ALLOWANCE = 256 << 20
 """Tensors may share and repeat bytes. All together may have `_GROWTH` times the files' bytes, and this."""
+_PIECE_ROW = 100
+"""About the bytes that a manifest needs for a tensor, beside its name."""
 _VALUE = "value"
 """The entry that holds a saved object that is no mapping."""
 _FilePath = str | os.PathLike[str]
@@ -144,7 +147,11 @@ def _read(source: Path, follow_links: bool, left_out: list[str]) -> _FoundState:
                 del flat.entries[name]
     elif weights := pretrained.weights_file(folder):
         form = "pretrained"
-        flat = _flat(pretrained.read_pretrained(folder, weights), left_out)
+        state = pretrained.read_pretrained(folder, weights)
+        flat = _flat(state, left_out)
+        if left_out:  # the config would vouch for a model that lacks tensors
+            flat = _flat({"dict": state["dict"][:1]}, [])
+            left_out.append(described(pretrained.FILES, "the config of a model that is not whole"))
     elif any(name.endswith(".distcp") for name in folder.names):
         raise _unknown_form(source, f"it has no {METADATA}, which DCP writes last and `cp *` leaves out")
     else:
@@ -198,8 +205,9 @@ def _manifest_values(found: _FoundState, tensor_bytes: int) -> dict[str, Any]:
     }
     if flat.outline is not None:
         values["outline"] = _inline(flat.outline, keep_versions=True)
-    size = sum(map(len, json.JSONEncoder(separators=(",", ":")).iterencode(values)))
-    if size + sum(len(name) + 100 for name in flat.entries) > MAX_HEADER_SIZE:
+    room = MAX_HEADER_SIZE - sum(len(name) + _PIECE_ROW for name in flat.entries)
+    sizes = accumulate(map(len, json.JSONEncoder(separators=(",", ":")).iterencode(values)))
+    if any(size > room for size in sizes):
         raise NotConvertibleError(
             f"its names and its values beside tensors exceed {MAX_HEADER_SIZE >> 20} MiB"
         )

@@ -27,6 +27,9 @@ _PAIRS_AT = {"dict": None, "OrderedDict": None, "Counter": None, "defaultdict": 
 _LARGE_TUPLE = 1 << 20
 """A tuple with more bytes of tensors is taken apart. DCP keeps a tuple whole, but a manifest is small."""
 _LONGEST_GAP = 1 << 10
+_LONGEST_NAME = 1 << 10
+_MOST_ENTRIES = 1 << 19
+"""Each name repeats the keys above its entry, so without limits a small file could fill the memory."""
 _LEFT_OUT = object()
 
 KeyPath = tuple[str | int, ...]
@@ -48,10 +51,14 @@ class FlatState:
     outline: Any = None
 
     def add(self, path: KeyPath, value: Any) -> str:
-        """Add an entry and return its name. Raises `NotConvertibleError` if that name is taken."""
+        """Add an entry and return its name. Raises `NotConvertibleError` if it can't be added."""
         name = dotted(path)
         if name in self.entries:
             raise NotConvertibleError(f"two of its entries would both have the name {name[:200]!a}")
+        if len(name) > _LONGEST_NAME or len(self.entries) >= _MOST_ENTRIES:
+            raise NotConvertibleError(
+                f"it has more than {_MOST_ENTRIES} entries, or a name of more than {_LONGEST_NAME} characters"
+            )
         self.entries[name] = value
         self.paths[name] = path
         return name
@@ -114,7 +121,7 @@ def _children(value: Any) -> Sequence[tuple[str | int, Any]] | None:
 
 
 def _is_plain(value: object) -> bool:
-    return value is None or isinstance(value, str | int | float)
+    return len(value) <= _LONGEST_NAME if isinstance(value, str) else isinstance(value, int | float | None)
 
 
 def rebuilt(value: Any, change: Callable[[KeyPath, Any], Any], path: KeyPath = ()) -> Any:
@@ -189,7 +196,7 @@ def _flatten_for_lightning(state: Any, flat: FlatState) -> None:
             pair[1] = outline(pair[1], [*place, pair[0]])
         return copy
 
-    model = fields_of(state).get(_ADAPTERS[LIGHTNING])
+    model: Any = fields_of(state).get(_ADAPTERS[LIGHTNING])
     versions = model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None
     flat.add((LIGHTNING,), {"tuple": [outline(state, []), {"dict": places}, versions]})
 

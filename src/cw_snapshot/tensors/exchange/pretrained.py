@@ -224,7 +224,9 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
     return saved
 
 
-def check_names(tensors: Mapping[str, Piece], config: bytes, python: str | None, *, trusted: bool) -> None:
+def check_names(
+    tensors: Mapping[str, Piece], config: bytes, python: str | os.PathLike[str] | None, *, trusted: bool
+) -> None:
     """Refuse unless transformers finds all of the model's weights among these tensors.
 
     transformers makes up the weights that it does not find, and only warns. It is asked in another process,
@@ -254,7 +256,9 @@ def check_names(tensors: Mapping[str, Piece], config: bytes, python: str | None,
         )
 
 
-def _ask_transformers(tensors: Mapping[str, Piece], config: bytes, python: str | None) -> dict[str, Any]:
+def _ask_transformers(
+    tensors: Mapping[str, Piece], config: bytes, python: str | os.PathLike[str] | None
+) -> dict[str, Any]:
     if python is None and "transformers" not in sys.modules and find_spec("transformers") is None:
         return {"error": "this Python does not have it"}
     question = {
@@ -266,7 +270,8 @@ def _ask_transformers(tensors: Mapping[str, Piece], config: bytes, python: str |
         done = subprocess.run(
             [python or sys.executable, *isolated, Path(__file__).with_name("missing_weights.py")],
             input=json.dumps(question).encode(),
-            env=os.environ | {"HF_HUB_OFFLINE": "1"},
+            # Kernels from the hub are downloaded code, and refuse the meta device.
+            env=os.environ | {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO"},
             capture_output=True,
             timeout=_CHECK_SECONDS,
             check=False,
