@@ -1,6 +1,7 @@
 """The cases of survey/test_other_libraries.py. See checkpoint_cases.py."""
 
 import json
+import sys
 from functools import partial
 
 import checkpoint_cases
@@ -211,4 +212,6 @@ def slow_case_accelerate_saves_only_what_lora_trains():
 
 
 if __name__ == "__main__":
+    # transformers imports torchvision wherever it finds it, and the survey's is built for torch with CUDA.
+    sys.modules["torchvision"] = None
     checkpoint_cases.main()

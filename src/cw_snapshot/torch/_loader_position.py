@@ -195,7 +195,7 @@ class Cursor:
             skipped = 0
         self._recent_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
-        batches = iter(source)
+        batches: Iterator[Any] = iter(source)
         for count in range(skipped + 1, position.batches + 1):
             if count == position.batches and count > skipped + 1:
                 set_host_random_state(position.before_fetch[0])

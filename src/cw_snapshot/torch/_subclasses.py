@@ -186,7 +186,7 @@ def pieces_to_fill(
     """
     shape = tuple(target.shape)
     flat = flatten(name, target)
-    here = flat and flat.describe(name, shape)
+    here = flat.describe(name, shape) if flat else None
     if flat is None or here is None or _essence(here) != _essence(stored):
         found = here or f"a {type(local_tensor(target)).__name__} of the shape {list(shape)}"
         raise _mismatch(name, stored, found)

@@ -221,7 +221,7 @@ class RepositoryCheckpointer:
                     what="A shuffled stateful data loader with workers can't repeat the order of its first "
                     "epoch. Iterate over the loader with RepositoryCheckpointer.epochs."
                 )
-        values = {
+        values: dict[str, Any] = {
             "accumulated": accelerator.step,
             "random": loaders.host_random_state(),
             "devices": {},
