@@ -257,9 +257,14 @@ def slow_case_a_run_goes_on_from_the_trainers_own_checkpoints():
     losses(trainer_of(callbacks=[StopAt(4)], **options))
     with refused("unsupported-trainer", "checkpoint-4"):
         losses(adapted(**options))
+    Path("out/checkpoint-6").mkdir()  # as a stock save leaves it that was killed
+    Path("out/checkpoint-6/model.safetensors").write_bytes(bytes(17 << 20))
     resumed = adapted(tiny(seed=1), **options)
     assert losses(resumed, True) == expected
     assert labels() == named(6, 8)
+    resumed.state.global_step = 4
+    with refused("usage", "is in the way"):
+        resumed._save_checkpoint(resumed.model, None)
     assert_same(resumed.model.state_dict(), stock.model.state_dict())
 
 

@@ -40,7 +40,8 @@ def step_of(label: str) -> int | None:
 
 def is_stock(folder: Path) -> bool:
     """Return whether the Trainer has saved this checkpoint by itself."""
-    return (folder / STATE_FILE).is_file() and not (folder / _NOTE).exists()
+    # In this order, since another rank may be removing a folder of ours.
+    return not (folder / _NOTE).exists() and (folder / STATE_FILE).is_file()
 
 
 def newest_stock(output_dir: Path) -> Path | None:
@@ -55,16 +56,17 @@ def create(folder: Path) -> None:
 
 
 def remove(folder: Path) -> None:
-    """Remove a folder of ours. Ranks that share it may do so at the same time."""
-    if (folder / _NOTE).exists():
-        # First, since the folder would pass for the Trainer's own if it had this file and no note.
-        (folder / STATE_FILE).unlink(missing_ok=True)
-        shutil.rmtree(folder, ignore_errors=True)
+    """Remove a folder of ours, or what an interrupted save has left. Several ranks may do so at once."""
+    if is_stock(folder):
+        raise UsageError(what=f"{folder} was saved without a repository, and is in the way: move it.")
+    # First, since the folder would pass for the Trainer's own if it had this file and no note.
+    (folder / STATE_FILE).unlink(missing_ok=True)
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 def remove_all_but(output_dir: Path, labels: Collection[str | None]) -> None:
     for folder in output_dir.glob("checkpoint-*"):
-        if step_of(folder.name) is not None and folder.name not in labels:
+        if step_of(folder.name) is not None and folder.name not in labels and (folder / _NOTE).exists():
             remove(folder)
 
 

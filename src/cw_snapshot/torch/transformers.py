@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -118,7 +119,7 @@ class TrainerCheckpoints:
         if resume is True and (resume := self.latest()) is None:
             raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
         path = os.fspath(resume) if resume else None
-        ref = self._from_rank_0(lambda: self._resolve(path)) if path else None
+        ref = self._from_rank_0(partial(self._resolve, path)) if path else None
         with tempfile.TemporaryDirectory(prefix="cw-snapshot-") as temporary:
             try:
                 if ref:
