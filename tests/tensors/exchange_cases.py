@@ -335,15 +335,19 @@ def slow_case_no_folder_of_random_weights(repository: Repository, folder: Path) 
     state = {"state_dict": {f"net.{key}": one for key, one in model.state_dict().items()}}
     dcp.save(state, storage_writer=Writer(repository, "run"))
     export = (export_checkpoint, repository, "run", folder / "out")
-    assert "net.lm_head.weight" in refusal("export-refused", *export, to="pretrained", files=stock)
+    text = refusal("export-refused", *export, to="pretrained", files=stock)
+    assert "would fill" in text and "would have ['net." in text, text
     export_checkpoint(
         *export[1:], to="pretrained", files=stock, prefix="state_dict.net", python=sys.executable
     )
     assert_loads_as(folder / "out", model)
 
 
-def slow_case_peft(repository: Repository, folder: Path) -> None:
-    peft = pytest.importorskip("peft")
+def survey_case_peft(repository: Repository, folder: Path) -> None:
+    # transformers imports torchvision wherever it finds it, and the survey's is built for torch with CUDA.
+    sys.modules["torchvision"] = None
+    import peft
+
     config = peft.LoraConfig(target_modules=["c_attn"], init_lora_weights=False, modules_to_save=["ln_f"])
     model = peft.get_peft_model(tiny("gpt2"), config)
     for name, safe in {"safe": True, "bin": False}.items():
@@ -496,8 +500,6 @@ def _main() -> None:
         try:
             with redirect_stdout(sys.stderr):
                 globals()[name](Repository.init(open_backend(folder / "repository")), folder)
-        except pytest.skip.Exception as skipped:
-            results[name] = f"skipped: {skipped}"
         except (Exception, pytest.fail.Exception, dcp.CheckpointException):
             results[name] = traceback.format_exc()
         else:

@@ -21,8 +21,6 @@ def run_cases(folder: Path, names: list[str]) -> None:
     results = json.loads(subprocess.check_output([sys.executable, CASES, folder, *names]))
     assert list(results) == names
     problems = [f"{name}: {text}" for name, text in results.items() if text]
-    if problems and all(text.startswith("skipped") for text in results.values()):
-        pytest.skip(problems[0])
     if problems:
         pytest.fail("\n".join(problems), pytrace=False)
 

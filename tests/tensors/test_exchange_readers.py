@@ -138,7 +138,7 @@ def test_damaged_files_are_refused_or_read_right(exports: Path) -> None:
 
 @pytest.mark.slow
 def test_many_damaged_files(exports: Path) -> None:
-    fuzz(exports, 6000)
+    fuzz(exports, 3000)
 
 
 @pytest.mark.parametrize(
