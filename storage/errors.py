@@ -262,10 +262,10 @@ class KeyInUseError(CwError):
 
 
 class KeyRemovalConflictError(CwError):
-    """The key {key} was not removed: at the same time somebody else removed {gone}, the key that this command
-    opened the repository with.
+    """The key {key} was not removed, because it may be the last way into the repository. Somebody has just
+    removed {gone}, the key that you used.
 
-    Fix: agree on who keeps which key; `cw-snapshot repo key list` shows the current keys.
+    Fix: run `cw-snapshot repo key list`, and repeat the removal with a key that will stay.
     """
 
     code = "key-needed-still"

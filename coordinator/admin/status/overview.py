@@ -200,6 +200,13 @@ class _OverviewReader:
             if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
                 job.outage = state.outage
 
+    def _why_schedule_is_unknown(self, job: JobOverview) -> str:
+        """Return what to say in place of "no schedule" if this machine could not see the job's schedule."""
+        if job.id in self._led:
+            return "" if self._store_usable else "its policy is unknown"
+        # A job in pods is scheduled by the runner on the node of its first rank.
+        return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
+
     def assess(self) -> StatusOverview:
         now, risks, outages = time.time(), [], []
         for job in self._jobs.values():
@@ -210,11 +217,10 @@ class _OverviewReader:
                     job.state = "down"
                     outages.append(outage)
                 risk = assess_risk(job, now, runner=runner)
-                if job.id in self._led and not self._store_usable:  # its schedule is there
-                    reasons = [
-                        reason.replace("no schedule", "its policy is unknown") for reason in risk.reasons
-                    ]
-                    risk = replace(risk, reasons=reasons)
+                if unknown := self._why_schedule_is_unknown(job):
+                    risk = replace(
+                        risk, reasons=[one.replace("no schedule", unknown) for one in risk.reasons]
+                    )
             risks.append(risk)
         risks.sort(key=by_urgency)
         outages.sort(key=lambda outage: (outage.since or now, outage.job))

@@ -187,8 +187,10 @@ class AutoRecovery:
         known = liveness.whole or liveness.ended or liveness.lost
         if known or not job.in_containers or supervisor.checker.is_locked(job.id):
             self._clear_at = supervisor.ticks
-        if liveness.lost and self._ran and not recovers:
-            what = f"it does not run on {', '.join(liveness.lost)}, or no agent answers there"
+        # Containers under `cw-standby --stay` roll themselves back, so they get time for that.
+        may_roll_back = job.in_containers and supervisor.ticks - self._alive_at < _UNCLEAR_ALERT
+        if liveness.lost and self._ran and not (recovers or may_roll_back):
+            what = f"the job does not run on {', '.join(liveness.lost)}, or no agent answers there"
             fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
             blocker = Blocker("nodes-lost", what, fix)
         elif supervisor.ticks - self._clear_at > _UNCLEAR_ALERT:

@@ -102,8 +102,8 @@ class OperationDiedError(CwError):
 
 
 class OperationSilentError(CwError):
-    """The command of operation {operation} on {host} has died, or is stopped or cut off from the cluster
-    store{phase}.
+    """Operation {operation} has stopped reporting{phase}. The cw-snapshot process that leads it on {host} is
+    dead, suspended, or cut off from the cluster store.
 
     Fix: `cw-snapshot ps` shows whether the job runs. `cw-snapshot status` on {host} shows the outcome, if
     there is one.

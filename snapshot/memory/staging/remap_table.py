@@ -28,9 +28,10 @@ maps the table before its size is known. Unused rows cost no memory.
 
 
 class RemapFailedError(CwError):
-    """The restored processes could not take over their pre-copied memory: {why}. The processes never ran.
+    """On the migration's destination, the job's new processes could not take over their pre-copied memory:
+    {why}. They never ran there.
 
-    Fix: check that the machine has enough memory; if it has, report this error with criu's log.
+    Fix: check that the destination has enough memory; if it has, report this error with criu's log.
     """
 
     code = "adoption-failed"

@@ -48,7 +48,7 @@ def test_a_node_that_is_called_dead_and_answers_is_believed() -> None:
 def test_another_machine_has_restored_it_elsewhere() -> None:
     with pytest.raises(ClusterJobRunsError, match="on n3"):
         refuse_if_running("job", ["n1"], cluster(n1=IDLE, n3=RUNS))
-    with pytest.raises(JobBeingRestoredError, match="by theirs"):
+    with pytest.raises(JobBeingRestoredError, match="by operation theirs"):
         refuse_if_running(
             "job", [], cluster(n1=wire.NodeFacts(restores=["ours", "theirs"])), operation="ours"
         )

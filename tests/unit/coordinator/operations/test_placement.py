@@ -173,7 +173,7 @@ def test_management_addresses_are_redirected_only_if_the_job_dials_them(far: str
     assert (found.trees[0].own["10.9.0.1"], "10.9.0.1" in found.former) == ("10.9.0.3", redirected)
     with pytest.raises(PlacementError) as refused:
         place([old], ["n3"], NODES)
-    assert "it uses 10.9.0.1" in refused.value.evidence[0]
+    assert "uses the address 10.9.0.1" in refused.value.evidence[0]
 
 
 @pytest.mark.parametrize("trees_a_node", [1, 2])
