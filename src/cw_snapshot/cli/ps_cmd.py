@@ -71,8 +71,11 @@ def _ask(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob, listed
     return _Asked(now, listed_state(survey_of_answers(now, trees)), trees, errors, findings_of(now, trees))
 
 
-def _down_jobs(context: CommandContext, active: list[_Asked], *, store_usable: bool) -> dict[str, str]:
-    """Return the cause for each of the active jobs that is down, by the rule of `cluster status`."""
+def _down_jobs(
+    context: CommandContext, asked: dict[str, _Asked], listed: set[str], *, store_usable: bool
+) -> dict[str, str]:
+    """Return the cause for each listed job that is down, by the rule of `cluster status`."""
+    active = [one for job, one in asked.items() if job in listed]
     jobs = [(one.job, one.trees) for one in active if one.state in ("unknown", "partial", "lost")]
     if not (jobs and context.settings.cluster):
         return {}
@@ -199,8 +202,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     known = [_read_again(context, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
     outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
-    active = [one for job, one in asked.items() if job in listed]
-    down = _down_jobs(context, active, store_usable=outage is None)
+    down = _down_jobs(context, asked, listed, store_usable=outage is None)
     same_step = _same_step_states(context, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
@@ -229,7 +231,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         text,
     )
     _note_problems(context, outage, live_jobs)
-    _note_states(down, {job: one.errors for job, one in asked.items()})
+    _note_states(down, asked)
 
 
 def _note_problems(context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
@@ -244,7 +246,7 @@ def _note_problems(context: CommandContext, outage: CwError | None, live_jobs: l
                 note(printable(f"warning: {line}"))
 
 
-def _note_states(down: dict[str, str], unknown: dict[str, set[str]]) -> None:
+def _note_states(down: dict[str, str], asked: dict[str, _Asked]) -> None:
     """Say on stderr why jobs are down, and why the state of other jobs is unknown."""
     for job, cause in down.items():
         note(printable(f"note: job {job} is down: {cause}."))
@@ -252,8 +254,8 @@ def _note_states(down: dict[str, str], unknown: dict[str, set[str]]) -> None:
     if down:
         note("note: `cw-snapshot cluster status` shows whether a policy is already recovering a job")
     jobs_by_reason: dict[str, list[str]] = {}
-    for job in sorted(unknown.keys() - down.keys()):
-        for reason in unknown[job]:
+    for job in sorted(asked.keys() - down.keys()):
+        for reason in asked[job].errors:
             jobs_by_reason.setdefault(reason, []).append(job)
     for reason, jobs in sorted(jobs_by_reason.items()):
         note(f"note: the state of job {first_names(jobs, _NAMED_JOBS)} is unknown. {reason}")

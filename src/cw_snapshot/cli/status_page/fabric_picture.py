@@ -74,14 +74,20 @@ def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:
     return tag("p.legend", *keys, tag("small", f"{len(verdict.drawn):,} links shown, one for each direction"))
 
 
+def _dead_ends(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> tuple[list[str], list[str]]:
+    """Return the dead nodes' NICs that have links in the picture, and the dead nodes that have none."""
+    nics = {name for one in links for name, tier in _ends_and_tiers(one) if tier == 0}
+    linked = sorted(nic for nic in nics if nic.partition(":")[0] in dead_nodes)
+    return linked, sorted(set(dead_nodes) - {nic.partition(":")[0] for nic in linked}, key=_by_number)
+
+
 def _picture(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> Html:
     rows = _rows(links)
-    nics = {name for one in links for name, tier in _ends_and_tiers(one) if tier == 0}
-    dead = sorted(nic for nic in nics if nic.partition(":")[0] in dead_nodes)
+    linked, unlinked = _dead_ends(links, dead_nodes)
+    dead = [*linked, *unlinked]
     # A dead node answers no trace, so its leaf may be unknown. It then stands alone, below the others.
-    if unlinked := sorted(set(dead_nodes) - {nic.partition(":")[0] for nic in dead}, key=_by_number):
+    if unlinked:
         rows.append(unlinked)
-        dead += unlinked
     at: dict[str, _Point] = {
         name: (_WIDTH * (column + 0.5) / len(row), _BOX + _ROW * number)
         for number, row in enumerate(rows)

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -186,3 +186,14 @@ def test_a_user_learns_nothing_of_other_jobs(tmp_path: Path, monkeypatch: pytest
     assert in_status(tmp_path, UserJobRecords(tmp_path, 99)) == []
     (own,) = in_status(tmp_path, UserJobRecords(tmp_path, 1234))
     assert (own.code, "no container waits" in own.message) == ("no-standby", False)
+
+
+def test_containers_get_time_to_roll_themselves_back(tmp_path: Path) -> None:
+    ward = ward_in(tmp_path, "migrate: {on: [nic]}")
+    ward.job = replace(ward.job, owner="kubernetes:team")
+    ward.wait()
+    ward.dead = {"a"}
+    ward.wait(10)
+    assert shown(ward) == []
+    ward.wait(400)
+    assert shown(ward) == [("migrate", "nodes-lost")]
