@@ -255,7 +255,7 @@ def scan_repository(
     for found in repository.backend.list(layout.PACKS):
         if (digest := layout.digest_of(found.name)) is not None:
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified
-    log(f"finding the data that {len(refs)} snapshots need")
+    log(f"reading what data {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in going], threads)
     for packs in repository.iter_indexes(problems.append):
         for pack in packs:

@@ -80,7 +80,7 @@ def test_the_job_of_an_init_is_its_first_child(podman):
 def test_an_init_with_another_init_and_an_orphan_has_no_single_job(podman):
     box = podman.run(["tini", "--", "sh", "-c", '(sleep infinity &); exec tini -- "$@"', "sh", *IDLE])
     box.await_log("ready")
-    with pytest.raises(lookup.NoJobInContainerError, match="tini has 2 children"):
+    with pytest.raises(lookup.NoJobInContainerError, match="tini, has 2 children"):
         lookup.job_root(lookup.of_pid(box.pid))
 
 

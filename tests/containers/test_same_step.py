@@ -101,7 +101,7 @@ def test_recover_rescues_if_the_spares_attendant_hangs(job, undisturbed_training
         finally:
             os.kill(attendant, signal.SIGCONT)
         assert recovery.result()["same_step"]["steps_lost"] == 0, recovery.result()
-    assert "rescuing" not in spare.logs()
+    assert "saving the newest" not in spare.logs()
     assert job.finish() == undisturbed_training
 
 
@@ -130,7 +130,7 @@ def test_the_containers_do_it_alone_twice_and_roll_back_from_a_damaged_rescue(jo
     [(node, leader)] = eventually(
         "one leads", lambda: [one for one in either if "skips to step" in one[1].logs()], 150, 0.5
     )
-    assert "rescuing" in spares[0].logs() and "rescuing" not in spares[1].logs()
+    assert "saving the newest" in spares[0].logs() and "saving the newest" not in spares[1].logs()
     eventually("it is proven", lambda: not job.rescued("*"), 100)
     job.wait_steps(STEPS)
 

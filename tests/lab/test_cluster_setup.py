@@ -211,7 +211,9 @@ def test_a_cluster_with_the_usual_mistakes(machines: Machines, tmp_path: Path) -
     machines.mount("n3", "--bind", tmp_path / "other")
     planned = machines.on_n1("take", "job", "--plan", "--force")
     assert planned.code == 3
-    assert re.search("n2: .*There is no repository", planned.out) and re.search("n3: .*another", planned.out)
+    assert re.search("n2: .*There is no repository", planned.out) and re.search(
+        "n3: .*different", planned.out
+    )
 
     rules = (
         "iif lo accept; ct state established accept; tcp dport 7431 accept; meta l4proto { tcp, udp } drop"

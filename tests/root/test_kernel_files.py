@@ -112,7 +112,8 @@ def test_nobody_gets_a_file_of_the_new_group_that_it_could_not_open(engine: Engi
     engine.take("job", "--stop")
     for words in (["--plan"], ["--trust"]):
         refused = run_in(engine, new, "restore", "latest:job", *words)
-        assert refused.code == ExitCode.REFUSED and f"{quota(new)} here, and uid" in refused.err, refused.err
+        assert refused.code == ExitCode.REFUSED, refused.err
+        assert f"{quota(new)} on this node, and uid" in refused.err, refused.err
     shutil.chown(quota(new), "nobody")
     assert (done := run_in(engine, new, "restore", "latest:job")).code == 0, done.err
     assert ask(engine)[f"+{quota(old)}"]["link"] == str(quota(new))

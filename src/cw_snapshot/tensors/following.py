@@ -195,7 +195,7 @@ class VersionReader:
 
         def check(piece: Piece, expected: object) -> None:
             if digest(_patch_piece(arrays, piece, patches.get(piece, ()) if patches else ())) != expected:
-                raise ValueError(f"the checksum of {piece.name[:200]!r} differs from the publisher's")
+                raise ValueError(f"the digest of {piece.name[:200]!r} differs from the publisher's")
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
             digests = [
