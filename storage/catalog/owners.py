@@ -6,7 +6,13 @@ A job is identified by owner and id, so two owners' snapshots under one id belon
 from __future__ import annotations
 
 import pwd
-from typing import TYPE_CHECKING, Generic, TypedDict, TypeVar, cast
+import sys
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
+
+if sys.version_info >= (3, 11):
+    from typing import TypedDict
+else:  # typing's TypedDict can't be generic yet
+    from typing_extensions import TypedDict
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
