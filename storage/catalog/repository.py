@@ -119,7 +119,7 @@ class Repository:
                     store=backend.location, what=f"the object `config` is missing, but {found.name} exists"
                 )
         backend.check_writable()
-        conditional = _supports_conditional_writes(backend)
+        conditional = supports_conditional_writes(backend)
         config = new_config(chunker, conditional_writes=conditional, encrypt=bool(keys))
         if config.master is not None:
             keyring = Keyring(backend, config.repository_id)
@@ -397,7 +397,7 @@ class Repository:
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         # The store may have changed since the repository was created.
-        if self.config.conditional_writes and (not probe or _supports_conditional_writes(self.backend)):
+        if self.config.conditional_writes and (not probe or supports_conditional_writes(self.backend)):
             return self.backend.put_if_absent(name, data)
         # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
         if self.backend.head(name) is not None:
@@ -575,7 +575,7 @@ def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
     return [commit.ref for commit in in_order(commits, datetime.now(timezone.utc))]
 
 
-def _supports_conditional_writes(backend: Backend) -> bool:
+def supports_conditional_writes(backend: Backend) -> bool:
     """Return whether the store refuses a `put_if_absent` of an object that exists, by trying one. Some S3
     servers ignore the condition and overwrite the object.
     """

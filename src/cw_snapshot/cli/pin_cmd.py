@@ -16,6 +16,7 @@ def pin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
     """Pin snapshots: `repo prune` keeps them whatever its rules say, and `rm` refuses to delete them.
 
     SNAP is an id, a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot.
+    A checkpoint is NAME:LABEL.
 
     \b
     cw-snapshot pin latest:llama

@@ -16,6 +16,7 @@ def unpin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
     """Unpin snapshots. It is not an error if a snapshot is not pinned.
 
     SNAP is an id, a unique prefix of one, a name, or a job (JOB or latest:JOB) for its latest snapshot.
+    A checkpoint is NAME:LABEL.
 
     \b
     cw-snapshot unpin latest:llama

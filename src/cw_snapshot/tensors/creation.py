@@ -9,9 +9,9 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.urls import open_backend
-from cw_snapshot.storage.catalog.repository import Repository, _supports_conditional_writes
+from cw_snapshot.storage.catalog.repository import Repository, supports_conditional_writes
 from cw_snapshot.storage.errors import RepositoryExistsError
-from cw_snapshot.tensors.series import _keys
+from cw_snapshot.tensors.series import given_keys
 
 _HEAD_START = 10.0
 """The seconds for which the other ranks leave the creation to rank 0."""
@@ -49,14 +49,14 @@ def init_repository(
     """
     if not isinstance(repository, str | os.PathLike):
         raise UsageError(what=f"give a repository's path or URL, not {repository!r}")
-    keys = _keys(key_file, passphrase)
+    keys = given_keys(key_file, passphrase)
     backend = open_backend(os.fspath(repository), create=True)
     # The conditional write of the config decides a race. Waiting only saves requests, and the key objects
     # that each loser would leave behind.
     first = alone or os.getenv("RANK", "0") == "0"
     if not _appears(backend, 0 if first else _HEAD_START):
         backend.check_writable()
-        if not alone and not _supports_conditional_writes(backend):
+        if not alone and not supports_conditional_writes(backend):
             raise CreationRaceError(store=backend.location)
         try:
             Repository.init(backend, keys=keys)

@@ -64,7 +64,7 @@ def check_keep_last(keep_last: int | None) -> None:
         raise UsageError(what=f"keep_last is {keep_last!r}: give a number from 1 on, or None to keep all")
 
 
-def _keys(key_file: str | os.PathLike[str] | None, passphrase: str | None) -> list[WrappingSecret]:
+def given_keys(key_file: str | os.PathLike[str] | None, passphrase: str | None) -> list[WrappingSecret]:
     """Return the secrets given, or else those that the environment names for the commands."""
 
     def read(path: str | os.PathLike[str]) -> bytes:
@@ -105,7 +105,7 @@ class Series:
             )
         check_identity("name", name)
         if not isinstance(repository, Repository):
-            repository = Repository.open(os.fspath(repository), _keys(key_file, passphrase))
+            repository = Repository.open(os.fspath(repository), given_keys(key_file, passphrase))
         self.repository, self.name = repository, name
         self._kinds = (kind,) if kind else (EntryKind.CHECKPOINT, EntryKind.WEIGHTS)
         self.retention = SeriesRetention(repository, name, self._kinds[0])

@@ -19,8 +19,19 @@ refuse_old_torch()
 warn_if_library_is_hidden()
 
 from cw_snapshot.tensors.creation import init_repository  # noqa: E402
+from cw_snapshot.tensors.exchange.exporting import export_checkpoint  # noqa: E402
+from cw_snapshot.tensors.exchange.importing import import_checkpoint  # noqa: E402
 from cw_snapshot.torch._checkpoints import Reader, Writer  # noqa: E402
 from cw_snapshot.torch._follower import Follower, Update  # noqa: E402
 from cw_snapshot.torch._publisher import Publisher  # noqa: E402
 
-__all__ = ["Follower", "Publisher", "Reader", "Update", "Writer", "init_repository"]
+__all__ = [
+    "Follower",
+    "Publisher",
+    "Reader",
+    "Update",
+    "Writer",
+    "export_checkpoint",
+    "import_checkpoint",
+    "init_repository",
+]

@@ -14,6 +14,7 @@ GROUPS = {
     "cluster": list(CLUSTER_COMMANDS),
     "lab": ["up", "status", "down", "cut", "degrade", "reconnect"],
     "network": ["test", "probe", "audit", "plugin-path"],
+    "checkpoint": ["export", "import"],
     "weights": ["follow"],
 }
 NAMES = [[name] for name in COMMANDS if name not in GROUPS]

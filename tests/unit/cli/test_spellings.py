@@ -81,7 +81,6 @@ def test_former_modes_are_hidden(run: Run) -> None:
         ("prune", "repo prune"),
         ("snapshot", "take"),
         ("snapshots", "list"),
-        ("checkpoint", "take"),
         ("restor", "restore"),
     ],
 )
