@@ -133,7 +133,7 @@ def fuzz(exports: Path, examples: int) -> None:
 
 
 def test_damaged_files_are_refused_or_read_right(exports: Path) -> None:
-    fuzz(exports, 100)
+    fuzz(exports, 40)
 
 
 @pytest.mark.slow

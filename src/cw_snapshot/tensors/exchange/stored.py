@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -101,5 +102,7 @@ class StoredState:
             list(pool.map(RankReader.read, spans, spans.values()))
         for view, part in scattered:
             view[...] = part.reshape(view.shape)
+        # Each read leaves its buffers in a cycle of references, and Python counts objects and not bytes.
+        gc.collect()
         self._progress(sum(len(data) for _, data in batch))
         return batch
