@@ -129,7 +129,7 @@ class Loop:
     def end(self):
         scaler = self.accelerator.scaler and self.accelerator.scaler.state_dict()
         average = self.average.state["mean"].item() if self.accelerator.is_main_process else None
-        return [scaler, average, self.scheduler.get_last_lr(), torch.rand(()).item()]
+        return [scaler, average, float(self.scheduler.get_last_lr()[0]), torch.rand(()).item()]
 
 
 def results(work, ranks=1):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,7 +18,8 @@ PYTHON = Path(__file__).parents[3] / ".venv/survey/bin/python"
 @pytest.fixture(scope="module")
 def server() -> Iterator[CaseServer]:
     assert PYTHON.exists(), "run scripts/survey --install"
-    with serving(PYTHON, CASES) as started:
+    # torchao compiles its step for each shape, in each of the cases' many processes.
+    with mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="1"), serving(PYTHON, CASES) as started:
         yield started
 
 
