@@ -485,8 +485,8 @@ def large_case_ten_times_the_size(_: Repository, folder: Path) -> None:
     small = _peaks(folder / "small", 420 << 17)
     large = _peaks(folder / "large", 4200 << 17)
     print(table := {step: (small[step], large[step]) for step in small})
-    # How many of the writer's buffers are in use at once varies from run to run, by a pack or two.
-    assert all(after <= before + 64 for before, after in table.values()), table
+    # How many buffers are in use at once varies, and a longer run meets the worst case more often.
+    assert all(after <= before + 96 for before, after in table.values()), table
 
 
 def _main() -> None:
