@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import shutil
@@ -28,10 +29,12 @@ from benchmarks.report import Report, against, options_of
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.torch import Reader, Writer
+from cw_snapshot.torch.transformers import TrainerCheckpoints
 
 MODEL, TOKENS, NAME = "distilbert/distilgpt2", 64, "benchmark.checkpoints"
 DEFAULT = "cw-snapshot, without defer"
 OURS, ASYNC, TUNED, PLAIN = "cw-snapshot", "dcp.async_save", "dcp.async_save, tuned", "torch.save"
+TRAINER = "the Trainer's own save"
 ROWS = (
     ("stall", "ms", ASYNC, 1 / 5),
     ("stall", "ms", TUNED, 1),
@@ -213,13 +216,85 @@ class Trial:
         return sum(path.stat().st_size for path in self._files())
 
 
+class TrainerStalls(transformers.TrainerCallback):  # type: ignore[misc]
+    """Notes the seconds that each save of a Hugging Face Trainer takes from its training."""
+
+    def __init__(self) -> None:
+        self.seconds: list[float] = []
+        self.checkpoints: TrainerCheckpoints | None = None
+        self._begun = 0.0
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+        if control.should_save and self.checkpoints:
+            self.checkpoints.wait()  # real saves are minutes apart
+        self._begun = _clock()
+
+    def on_save(self, *_: object, **__: object) -> None:
+        self.seconds.append(_clock() - self._begun)
+
+    def on_pre_optimizer_step(self, *_: object, **__: object) -> None:
+        self._begun = _clock()
+
+    def before_step(self, *_: object) -> None:
+        """Add the time that the optimizer has waited for a deferred copy."""
+        if self.seconds:
+            self.seconds[-1] += _clock() - self._begun
+
+
+def _trainer_stalls(way: str, folder: Path, quick: bool) -> list[float]:
+    """Return the milliseconds of each save but the first, which allocates the buffers."""
+    saves = 1 + (2 if quick else 7)
+    training = Training(quick)
+    stalls = TrainerStalls()
+    training.optimizer.register_step_pre_hook(stalls.before_step)
+    arguments = transformers.TrainingArguments(
+        str(folder / "output"),
+        max_steps=2 * saves + 1,  # a step follows each save that counts
+        save_steps=2,
+        save_total_limit=1,
+        per_device_train_batch_size=1,
+        use_cpu=True,
+        disable_tqdm=True,
+        report_to=[],
+    )
+    rows = torch.randint(training.model.config.vocab_size, (arguments.max_steps, TOKENS))
+    trainer = transformers.Trainer(
+        training.model,
+        arguments,
+        train_dataset=[{"input_ids": row, "labels": row} for row in rows],
+        optimizers=(training.optimizer, None),
+        callbacks=[stalls],
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    if way != TRAINER:
+        repository = Repository.init(open_backend(str(folder / "repository"), create=True))
+        stalls.checkpoints = TrainerCheckpoints(trainer, repository, NAME, defer=way == OURS)
+    trainer.train()
+    return [1e3 * one for one in stalls.seconds[1:saves]]
+
+
+def _add_trainer_rows(report: Report, parent: str, quick: bool) -> None:
+    stalls = {}
+    for way in (DEFAULT, TRAINER, OURS):
+        with tempfile.TemporaryDirectory(dir=parent) as folder:
+            stalls[way] = _trainer_stalls(way, Path(folder), quick)
+        gc.collect()
+        report.samples += [{"way": way, "trainer_stall": one} for one in stalls[way]]
+    for name, way in (("trainer_stall_by_default", DEFAULT), ("trainer_stall", OURS)):
+        report.add(against(name, stalls[way], stalls[TRAINER], unit="ms", peer=TRAINER, most=1 / 4))
+
+
 def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--folder", default="/var/tmp", help="on the disk to save to; default: /var/tmp")
+    parser.add_argument("--only-trainer", action="store_true", help="only the Hugging Face Trainer's rows")
     options, report = parser.parse_args(), Report("checkpoint")
     warnings.simplefilter("ignore")
     transformers.logging.set_verbosity_error()
     torch.set_num_threads(1)
+    _add_trainer_rows(report, options.folder, options.quick)
+    if options.only_trainer:
+        return report.finish(options.json)
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     training = Training(options.quick)
