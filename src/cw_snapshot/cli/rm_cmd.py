@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 def rm_command(
     context: CommandContext, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]
 ) -> None:
-    """Delete snapshots. SNAP is an id, a unique prefix of one, a name, latest:JOB, or a checkpoint's NAME:LABEL.
+    """Delete snapshots. SNAP is an id, a unique prefix of one, a name, latest:JOB, or NAME:LABEL.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
     frees it. A job's name alone is refused here; `rm-job` removes an ended job and its logs.

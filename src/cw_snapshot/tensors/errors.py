@@ -167,3 +167,46 @@ class UnmergedAdapterError(CwError):
 
     code = "unmerged-adapter"
     exit_code = ExitCode.REFUSED
+
+
+class UnsupportedShardsError(CwError):
+    """The state's {key} is {what}. No load could put its shards together, so nothing was stored.
+
+    Fix: for quantized optimizer state, shard along the first dimension, and choose a number of ranks or a
+    block size at which the optimizer quantizes every shard. Otherwise save the tensor unquantized.
+    """
+
+    code = "unsupported-shards"
+    exit_code = ExitCode.REFUSED
+
+
+class UnsupportedTrainerError(CwError):
+    """This Trainer can't keep its checkpoints in a repository: {what}.
+
+    Fix: {fix}
+    """
+
+    code = "unsupported-trainer"
+    exit_code = ExitCode.REFUSED
+
+
+class StoredClassError(CwError):
+    """The checkpoint has a value of the class {name}, but {what}.
+
+    Fix: import the module {module} before the load, and define the class there as it was at the save. A load
+    imports nothing, because an import runs code.
+    """
+
+    code = "stored-class"
+    exit_code = ExitCode.REFUSED
+
+
+class NoTrainerCheckpointError(CwError, ValueError):
+    """The Trainer can't load {which}: no finished checkpoint in the repository or in a folder matches.
+
+    Fix: pass `resume_from_checkpoint=checkpoints.latest()`, which is None before the first checkpoint.
+    `cw-snapshot list` shows the checkpoints. A folder remains of a save that was interrupted.
+    """
+
+    code = "no-trainer-checkpoint"
+    exit_code = ExitCode.NOT_FOUND

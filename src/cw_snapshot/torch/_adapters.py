@@ -127,3 +127,8 @@ def _empty(about: Any) -> torch.Tensor | None:
     if not isinstance(about, dcp.TensorStorageMetadata):
         return None
     return torch.empty(about.size, dtype=about.properties.dtype, device="cpu")
+
+
+def parameters_of(optimizer: Any) -> list[Any]:
+    """Return the parameters in the order in which the optimizer's state_dict numbers them."""
+    return [one for group in optimizer.param_groups for one in group["params"]]

@@ -32,6 +32,7 @@ from cw_snapshot.tensors.errors import (
     LatestChangedError,
     NoEntryError,
     SaveMismatchError,
+    UnsupportedShardsError,
     UnsupportedValueError,
 )
 from cw_snapshot.tensors.host_memory import require_memory
@@ -259,7 +260,7 @@ def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> Non
     for name, shards in Counter(name for part in parts for name in part.subclasses).items():
         # torchao decides for each shard, by its size, whether to quantize it.
         if shards != len(planned[name].chunks):
-            raise _subclasses.UnsupportedShardsError(key=name, what="quantized on some ranks only")
+            raise UnsupportedShardsError(key=name, what="quantized on some ranks only")
     for part in parts:
         for name, inner in part.subclasses.items():
             if taken := [one for one in inner if one in planned]:

@@ -15,20 +15,9 @@ from inspect import getattr_static, isabstract
 from types import MemberDescriptorType
 from typing import Any
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.tensors.errors import StoredClassError
 
 _PLAIN_HASHERS = (object, int, float, str, bytes, tuple, enum.Enum)
-
-
-class StoredClassError(CwError):
-    """The checkpoint has a value of the class {name}, but {what}.
-
-    Fix: import the module {module} before the load, and define the class there as it was at the save. A load
-    imports nothing, because an import runs code.
-    """
-
-    code = "stored-class"
-    exit_code = ExitCode.REFUSED
 
 
 class UnstorableError(ValueError):

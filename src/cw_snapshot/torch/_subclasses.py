@@ -15,8 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.tensor import DTensor
 
-from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
+from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedShardsError, UnsupportedValueError
 from cw_snapshot.tensors.layout import Piece, Shape
 from cw_snapshot.torch._classes import UnstorableError, class_name, imported_class
 from cw_snapshot.torch._staging import local_tensor
@@ -38,17 +37,6 @@ _BLOCKWISE = {
 """Their `codes` and `scale` follow the elements in C order, and `qmap` is the same in all shards."""
 _BY_BLOCK = ("codes", "scale")
 _TABLE = "qmap"
-
-
-class UnsupportedShardsError(CwError):
-    """The state's {key} is {what}. No load could put its shards together, so nothing was stored.
-
-    Fix: for quantized optimizer state, shard along the first dimension, and choose a number of ranks or a
-    block size at which the optimizer quantizes every shard. Otherwise save the tensor unquantized.
-    """
-
-    code = "unsupported-shards"
-    exit_code = ExitCode.REFUSED
 
 
 class Description(NamedTuple):

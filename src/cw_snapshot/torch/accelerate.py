@@ -1,4 +1,4 @@
-"""The checkpoints of an accelerate loop in a repository (docs/guides/checkpoints.md#accelerate)."""
+"""The checkpoints of an accelerate loop in a repository (docs/guides/trainers.md)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from torch.distributed.tensor import DTensor
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.series import RepositoryLike, Series
-from cw_snapshot.torch import _loader_position as loaders
-from cw_snapshot.torch._accelerate_state import (
+from cw_snapshot.torch._accelerate import loader_position as loaders
+from cw_snapshot.torch._accelerate.loader_position import Cursor, Division, Position
+from cw_snapshot.torch._accelerate.state import (
     Prepared,
     States,
     mismatch,
@@ -25,7 +26,6 @@ from cw_snapshot.torch._accelerate_state import (
 )
 from cw_snapshot.torch._adapters import load_flat, put_together, start_save, take_apart
 from cw_snapshot.torch._checkpoints import Reader, Writer
-from cw_snapshot.torch._loader_position import Cursor, Division, Position
 
 __all__ = ["RepositoryCheckpointer"]
 

@@ -1,4 +1,4 @@
-"""Lightning's checkpoints in a repository (docs/guides/checkpoints.md#lightning).
+"""Lightning's checkpoints in a repository (docs/guides/trainers.md).
 
 Lightning looks at the file system to number its checkpoints and to find the last one. So each checkpoint
 leaves a small file at its path, with the id of its entry, once that is durable.

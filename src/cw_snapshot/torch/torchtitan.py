@@ -1,4 +1,4 @@
-"""torchtitan's checkpoints in a repository (docs/guides/checkpoints.md#torchtitan).
+"""torchtitan's checkpoints in a repository (docs/guides/trainers.md).
 
 torchtitan takes no storage writer, so this overrides the methods that choose the storage. It is written for
 torchtitan 0.4.

@@ -1,4 +1,4 @@
-"""Checkpoints of the Hugging Face Trainer and of TRL's trainers in a repository (docs/guides/checkpoints.md).
+"""Checkpoints of the Hugging Face Trainer and of TRL's trainers in a repository (docs/guides/trainers.md).
 
 Rank 0 decides which checkpoint a path means, and tells the other ranks: they may see another output_dir.
 """
@@ -19,33 +19,23 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.tensors.errors import NoTrainerCheckpointError, UnsupportedTrainerError
 from cw_snapshot.tensors.series import RepositoryLike, Series
-from cw_snapshot.torch import _trainer_folders as folders
 from cw_snapshot.torch._adapters import saved_id, start_save
 from cw_snapshot.torch._checkpoints import Reader, Writer
-from cw_snapshot.torch._trainer_hooks import adapt
-from cw_snapshot.torch._trainer_state import StateCapture, StoredCheckpoint
-from cw_snapshot.torch._trainer_support import UnsupportedTrainerError, refuse_unsupported
+from cw_snapshot.torch._trainer import folders
+from cw_snapshot.torch._trainer.hooks import adapt
+from cw_snapshot.torch._trainer.state import StateCapture, StoredCheckpoint
+from cw_snapshot.torch._trainer.support import refuse_unsupported
 
 __all__ = ["TrainerCheckpoints"]
 
 _FilePath = str | os.PathLike[str]
 _Answer = TypeVar("_Answer")
 _log = logging.getLogger("cw_snapshot")
-
-
-class NoTrainerCheckpointError(CwError, ValueError):
-    """The Trainer can't load {which}: no finished checkpoint in the repository or in a folder matches.
-
-    Fix: pass `resume_from_checkpoint=checkpoints.latest()`, which is None before the first checkpoint.
-    `cw-snapshot list` shows the checkpoints. A folder remains of a save that was interrupted.
-    """
-
-    code = "no-trainer-checkpoint"
-    exit_code = ExitCode.NOT_FOUND
 
 
 class TrainerCheckpoints:

@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
-from cw_snapshot.torch._adapters import Place, take_apart
+from cw_snapshot.torch._adapters import Place, parameters_of, take_apart
 
 _MODEL_PARTS = ("model", "adapters", "unfrozen", "buffers", "models")
 
@@ -120,10 +120,10 @@ class States:
         state = model.state_dict()
         if not _adapter_names(model):
             return {"model": state}
-        capture = self._adapter_captures.setdefault(at, _hugging_face().StateCapture())
+        capture = self._adapter_captures.setdefault(at, _hugging_face().AdapterCapture())
         # A frozen model's BatchNorm still changes in training.
         buffers = {name: state[name] for name, _ in model.named_buffers() if name in state}
-        return {**capture._adapters(model), "buffers": buffers}
+        return {**capture.of(model), "buffers": buffers}
 
 
 def module_versions(nested: Mapping[str, Any]) -> list[Any]:
@@ -135,7 +135,7 @@ def pretrained_files(prepared: Prepared) -> tuple[tuple[str, bytes], ...]:
     """Return the first model's configuration, if that is a model of transformers or peft."""
     if not prepared.models or "transformers.modeling_utils" not in sys.modules:
         return ()
-    files: tuple[tuple[str, bytes], ...] = _hugging_face()._pretrained_files(prepared.models[0])
+    files: tuple[tuple[str, bytes], ...] = _hugging_face().pretrained_files(prepared.models[0])
     return files
 
 
@@ -149,12 +149,12 @@ def mismatch(label: str, faults: list[str]) -> TensorMismatchError:
 
 
 def _hugging_face() -> Any:
-    """Return the Trainer adapter's code for such models. That imports transformers, which is optional."""
-    return importlib.import_module("cw_snapshot.torch._trainer_state")
+    """Return the code for transformers and peft models. That imports transformers, which is optional."""
+    return importlib.import_module("cw_snapshot.torch._model_parts")
 
 
 def _adapter_names(model: Any) -> list[str]:
-    return _hugging_face()._adapter_names(model) if getattr(model, "peft_config", None) else []
+    return _hugging_face().adapter_names(model) if getattr(model, "peft_config", None) else []
 
 
 def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
@@ -167,7 +167,7 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
         return
     peft = importlib.import_module("peft")
     # After transformers' `add_adapter`, the model's names lack the prefix of peft's file.
-    prefix = "" if isinstance(model, peft.PeftModel) else _hugging_face()._PEFT_PREFIX
+    prefix = "" if isinstance(model, peft.PeftModel) else _hugging_face().PEFT_PREFIX
     for name, state in {names[0]: parts["model"], **parts["adapters"]}.items():
         peft.set_peft_model_state_dict(
             model, {key.removeprefix(prefix): one for key, one in state.items()}, name
@@ -175,14 +175,9 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
     model.load_state_dict(parts["unfrozen"] | parts["buffers"], strict=False)
 
 
-def _parameters_of(optimizer: Any) -> list[Any]:
-    """Return the parameters in the order in which the optimizer's state_dict numbers them."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
-
-
 def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> None:
     """Refuse state that a load could not give back to its rank: only the parameter tells the sharding."""
-    for at, parameter in enumerate(_parameters_of(optimizer)):
+    for at, parameter in enumerate(parameters_of(optimizer)):
         if not isinstance(parameter, DTensor):
             continue
         for name, one in take_apart(state["state"].get(at, {}))[2].items():
@@ -196,7 +191,7 @@ def _optimizer_shards(
     prepared: Prepared, places: Mapping[str, Place], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return an empty shard for each stored tensor of a sharded parameter. A new optimizer has no state."""
-    parameters = [dict(enumerate(_parameters_of(one))) for one in prepared.optimizers]
+    parameters = [dict(enumerate(parameters_of(one))) for one in prepared.optimizers]
     shards = {}
     for name, place in places.items():
         if place[0] != "optimizers" or place[2] != "state":
@@ -216,5 +211,5 @@ def _optimizer_shards(
 def _quantized_state(optimizer: Any, parameter: Any) -> Any:
     """Return the parameter's state. Only the optimizer can make quantized shards, in a step with lr 0."""
     if not optimizer.state:
-        get_optimizer_state_dict(torch.nn.ParameterList(_parameters_of(optimizer)), optimizer)
+        get_optimizer_state_dict(torch.nn.ParameterList(parameters_of(optimizer)), optimizer)
     return optimizer.state[parameter]

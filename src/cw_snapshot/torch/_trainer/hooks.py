@@ -12,8 +12,8 @@ from typing import Any
 
 from transformers import Trainer
 
-from cw_snapshot.torch._trainer_state import StoredCheckpoint
-from cw_snapshot.torch._trainer_support import UnsupportedTrainerError
+from cw_snapshot.tensors.errors import UnsupportedTrainerError
+from cw_snapshot.torch._trainer.state import StoredCheckpoint
 
 _LOADS = {
     "_load_from_checkpoint": StoredCheckpoint.load_model,
@@ -31,7 +31,7 @@ def adapt(trainer: Any, checkpoints: Any) -> None:
             what="it has a TrainerCheckpoints already", fix="make only one for each Trainer."
         )
     own = type(trainer)
-    bases = (_BeforeSubclasses, *([] if own is Trainer else [own]), _AfterSubclasses)
+    bases: tuple[type, ...] = (_BeforeSubclasses, *([] if own is Trainer else [own]), _AfterSubclasses)
     trainer._cw_checkpoints = checkpoints
     # The name stays, since model cards and telemetry show it.
     trainer.__class__ = type(own.__name__, bases, {"__module__": own.__module__})
@@ -51,10 +51,11 @@ class _BeforeSubclasses(Trainer):  # type: ignore[misc]
         with self._cw_checkpoints._saving():
             self._cw_parameters = None
             super()._save_checkpoint(model, trial)
-            if self._cw_parameters is None:
+            saved: object = self._cw_parameters
+            if saved is None:
                 raise _bypassed("_save_checkpoint")
             # The tensors are copied only now, together with the subclass's files.
-            if self._cw_parameters != _parameter_versions(self.model):
+            if saved != _parameter_versions(self.model):
                 raise UnsupportedTrainerError(
                     what="its _save_checkpoint changes the parameters after it has called the Trainer's",
                     fix="keep averaged weights in the model's state_dict, and don't swap them for a save.",

@@ -15,11 +15,8 @@ Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no
 from __future__ import annotations
 
 import copy
-import importlib
 import random
-import tempfile
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -28,52 +25,49 @@ from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
 from cw_snapshot.errors import UsageError
-from cw_snapshot.tensors.errors import TensorMismatchError
-from cw_snapshot.torch._adapters import load_flat, put_together, take_apart
+from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedTrainerError
+from cw_snapshot.torch._adapters import load_flat, parameters_of, put_together, take_apart
 from cw_snapshot.torch._checkpoints import Reader
+from cw_snapshot.torch._model_parts import (
+    PEFT_PREFIX,
+    AdapterCapture,
+    adapter_names,
+    adapter_state,
+    peft_module,
+    pretrained_files,
+    unfrozen_parameters,
+)
 from cw_snapshot.torch._staging import local_tensor
-from cw_snapshot.torch._trainer_support import UnsupportedTrainerError
 
 _OUTLINE = "transformers"
-_PEFT_PREFIX = "base_model.model."
 
 
 class StateCapture:
     """Collects this rank's part of a Trainer's checkpoints."""
 
     def __init__(self) -> None:
-        self._with_embeddings: dict[str, bool] = {}
-        """By adapter. peft may ask the model hub to decide that, so it is asked once."""
+        self._adapters = AdapterCapture()
 
     def of(self, trainer: Any) -> dict[str, Any]:
         args = trainer.args
         model = _model_of(trainer)
-        nested = self._adapters(model) if _adapter_names(model) else {"model": model.state_dict()}
+        nested = self._adapters.of(model) if adapter_names(model) else {"model": model.state_dict()}
         nested["step_size"] = (args.world_size, trainer.get_total_train_batch_size(args))
         if not args.save_only_model:
             scaler = trainer.accelerator.scaler
             nested["optimizer"] = trainer.optimizer.state_dict()
             nested["scheduler"] = trainer.lr_scheduler.state_dict()
             nested["scaler"] = None if scaler is None else scaler.state_dict()
-            _refuse_other_shards(nested["optimizer"], _parameters_of(trainer.optimizer))
+            _refuse_other_shards(nested["optimizer"], parameters_of(trainer.optimizer))
         outline, places, state = take_apart(nested)
         if args.process_index == 0:
             state[_OUTLINE] = (outline, places, getattr(nested["model"], "_metadata", None))
-            state["pretrained_files"] = _pretrained_files(model)
+            state["pretrained_files"] = pretrained_files(model)
         else:
             state = {name: one for name, one in state.items() if isinstance(one, DTensor)}
         if not args.save_only_model:
             state[f"random.{args.process_index}"] = _random_state(args)
         return state
-
-    def _adapters(self, model: Any) -> dict[str, Any]:
-        names = _adapter_names(model)
-        found = {}
-        for name in names:
-            found[name] = _adapter_state(model, name, self._with_embeddings.get(name, "auto"))
-            if name not in self._with_embeddings:
-                self._with_embeddings[name] = len(found[name]) > len(_adapter_state(model, name, False))
-        return {"model": found.pop(names[0]), "adapters": found, "unfrozen": _unfrozen(model)}
 
 
 class StoredCheckpoint:
@@ -100,7 +94,7 @@ class StoredCheckpoint:
 
     def load_model(self, trainer: Any) -> None:
         model = _model_of(trainer)
-        if names := _adapter_names(model):
+        if names := adapter_names(model):
             self._load_adapters(model, names)
             return
         own = take_apart({"model": model.state_dict()})[2]
@@ -114,7 +108,7 @@ class StoredCheckpoint:
     def load_optimizer(self, trainer: Any) -> None:
         if not self.has_optimizer:
             return
-        parameters = _parameters_of(trainer.optimizer)
+        parameters = parameters_of(trainer.optimizer)
         shards = {}
         for name, place in self._places.items():
             if place[:2] == ("optimizer", "state") and place[2] in range(len(parameters)):
@@ -145,9 +139,9 @@ class StoredCheckpoint:
     def _load_adapters(self, model: Any, names: list[str]) -> None:
         first, *others = names
         own = {
-            "model": _adapter_state(model, first, False),
-            "adapters": {name: _adapter_state(model, name, False) for name in others},
-            "unfrozen": _unfrozen(model),
+            "model": adapter_state(model, first, False),
+            "adapters": {name: adapter_state(model, name, False) for name in others},
+            "unfrozen": unfrozen_parameters(model),
         }
         # The checkpoint may also have the embeddings, which peft adds if they were resized.
         self._require(take_apart(own)[2], ["unfrozen"])
@@ -156,8 +150,8 @@ class StoredCheckpoint:
         loaded = self._part(list(own), take_apart({"unfrozen": own["unfrozen"]})[2])
         for name, state in {first: loaded["model"], **loaded["adapters"]}.items():
             if isinstance(model, PreTrainedModel):
-                state = {key.removeprefix(_PEFT_PREFIX): one for key, one in state.items()}
-            if unused := _peft().set_peft_model_state_dict(model, state, name).unexpected_keys:
+                state = {key.removeprefix(PEFT_PREFIX): one for key, one in state.items()}
+            if unused := peft_module().set_peft_model_state_dict(model, state, name).unexpected_keys:
                 raise UsageError(
                     what=f"The adapter of {self.label} has tensors that the model lacks, such as "
                     f"{unused[0]}. Give the model the peft configuration of the saved run."
@@ -200,11 +194,6 @@ def _model_of(trainer: Any) -> Any:
     return trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
 
 
-def _parameters_of(optimizer: Any) -> list[Any]:
-    """Return the parameters in the order in which the optimizer's state_dict numbers them."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
-
-
 def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[Any]) -> None:
     """Refuse state that a load could not give back to its rank: only the parameter tells the sharding."""
     for at, parameter in enumerate(parameters):
@@ -219,55 +208,6 @@ def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[An
                     what=f"its optimizer's {key} is quantized, or is not sharded like its parameter",
                     fix="with FSDP2, use an optimizer such as adamw_torch.",
                 )
-
-
-def _peft() -> Any:
-    return importlib.import_module("peft")
-
-
-def _adapter_names(model: Any) -> list[str]:
-    """Return the model's adapters. The first is the one that peft saves at the top of a folder."""
-    configs = getattr(model, "peft_config", None)
-    if not configs:
-        return []
-    if not (isinstance(model, _peft().PeftModel) or getattr(model, "_hf_peft_config_loaded", False)):
-        return []  # the Trainer saves all of such a model too
-    return sorted(configs, key=lambda name: (name != "default", name))
-
-
-def _adapter_state(model: Any, name: str, embeddings: bool | str) -> dict[str, Any]:
-    state = _peft().get_peft_model_state_dict(model, adapter_name=name, save_embedding_layers=embeddings)
-    prefix = _PEFT_PREFIX if isinstance(model, PreTrainedModel) else ""  # after `model.add_adapter`
-    return {prefix + key: one for key, one in state.items()}
-
-
-def _unfrozen(model: Any) -> dict[str, Any]:
-    """Return the trained parameters that belong to no adapter. peft's file leaves them out."""
-    adapters = set(model.peft_config)
-    return {
-        name: one.detach()
-        for name, one in model.state_dict(keep_vars=True).items()
-        if getattr(one, "requires_grad", False) and adapters.isdisjoint(name.split("."))
-    }
-
-
-def _pretrained_files(model: Any) -> tuple[tuple[str, bytes], ...]:
-    """Return the configuration as `save_pretrained` writes it."""
-    if names := _adapter_names(model):
-        config = copy.copy(model.peft_config[names[0]])
-        config.inference_mode = True
-        with tempfile.TemporaryDirectory() as folder:
-            config.save_pretrained(folder)
-            return (("adapter_config.json", Path(folder, "adapter_config.json").read_bytes()),)
-    if not isinstance(model, PreTrainedModel):
-        return ()
-    config = copy.deepcopy(model.config)
-    config.architectures = [type(model).__name__.removeprefix("FSDP")]
-    config.dtype = str(model.dtype).removeprefix("torch.")
-    configs = {"config.json": config}
-    if model.can_generate():
-        configs["generation_config.json"] = model.generation_config
-    return tuple((name, one.to_json_string().encode()) for name, one in configs.items())
 
 
 def _devices(args: Any) -> list[torch.device]:

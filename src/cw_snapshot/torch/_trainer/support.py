@@ -10,7 +10,7 @@ import transformers
 from transformers import Trainer
 from transformers.utils import is_sagemaker_mp_enabled
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.tensors.errors import UnsupportedTrainerError
 
 TESTED = "5.27"
 _METHODS = {
@@ -38,16 +38,6 @@ _UPLOADS = {
     "DVCLiveCallback": ("HF_DVCLIVE_LOG_MODEL", ("all",)),
 }
 """The callbacks that upload each checkpoint's folder, with the variable and the values that make them."""
-
-
-class UnsupportedTrainerError(CwError):
-    """This Trainer can't keep its checkpoints in a repository: {what}.
-
-    Fix: {fix}
-    """
-
-    code = "unsupported-trainer"
-    exit_code = ExitCode.REFUSED
 
 
 def refuse_unsupported(trainer: Any, *, defer: bool) -> None:

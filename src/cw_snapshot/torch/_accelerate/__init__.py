@@ -1,0 +1,1 @@
+"""The parts of the adapter for accelerate, `cw_snapshot.torch.accelerate`."""
