@@ -27,7 +27,9 @@ from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.take import closed_files, own_inputs
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
+from cw_snapshot.storage.format.manifest import MAX_HEADER_SIZE
 from cw_snapshot.storage.maintenance.free_at_once import OTHER_MANIFEST_BYTES, OTHER_MANIFESTS
+from cw_snapshot.tensors.exchange import importing, nesting, pretrained
 
 PROJECT = Path(__file__).parents[3]
 UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -90,6 +92,16 @@ def test_the_page_has_the_values_of_the_code() -> None:
             OTHER_MANIFESTS,
             OTHER_MANIFEST_BYTES,
         ],
+        "files that a Trainer's subclass adds to a checkpoint": [
+            in_c("src/cw_snapshot/torch/_trainer/folders.py", "_MOST_FILE_BYTES") << 20
+        ],
+        "an import's entries; a name's characters; nesting": [
+            nesting._MOST_ENTRIES,
+            nesting._LONGEST_NAME,
+            nesting.MAX_DEPTH,
+        ],
+        "an import's tensors": [importing._GROWTH, importing._ALLOWANCE],
+        "an import's other values; a model's small files": [MAX_HEADER_SIZE, pretrained.MAX_STORED_FILES],
         "time of `network probe`": [network_probe_cmd._SHORTEST, network_probe_cmd._LONGEST],
         "time that probes look back": [probes.HISTORY_SECONDS],
         "routers on a traced route": [probes.MAX_HOPS],

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
 
 MALFORMED = (
     ValueError,
@@ -29,6 +30,7 @@ class ImportDamagedError(CwError):
 
     code = "import-damaged"
     exit_code = ExitCode.INTEGRITY
+    blames = Blame.FILES
 
 
 class ImportRefusedError(CwError):
