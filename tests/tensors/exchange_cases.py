@@ -389,6 +389,25 @@ def slow_case_trainer_and_accelerate(repository: Repository, folder: Path) -> No
     found = torch.load(folder / "trainer.pt", weights_only=False)["optimizer"]
     assert_same(found, trainer.optimizer.state_dict())
 
+    # Both adapters resume from a file that has gone out and come back in.
+    for name in ("trainer", "accelerate"):
+        import_checkpoint(repository, f"{name}-back", folder / f"{name}.pt", label="checkpoint-2")
+    other = tiny("gpt2")
+    torch.nn.init.zeros_(other.lm_head.weight)
+    accelerator = accelerate.Accelerator(cpu=True)
+    accelerator.prepare(other)
+    assert RepositoryCheckpointer(accelerator, repository, "accelerate-back").load_state()
+    assert_same(other.state_dict(), model.state_dict())
+    resumed = []
+    for name in ("trainer", "trainer-back"):
+        arguments = transformers.TrainingArguments(str(folder / f"{name}-2"), max_steps=4, use_cpu=True)
+        trainer = transformers.Trainer(tiny("gpt2"), arguments, train_dataset=rows)
+        TrainerCheckpoints(trainer, repository, name)
+        trainer.train(resume_from_checkpoint=f"{name}:checkpoint-2")
+        resumed.append(trainer.model.state_dict())
+    assert_same(*resumed)
+    assert not torch.equal(resumed[0]["lm_head.weight"], model.lm_head.weight)
+
 
 def slow_case_lightning(repository: Repository, folder: Path) -> None:
     import lightning

@@ -38,7 +38,7 @@ def _print(total: Savings, by_job: dict[str, Savings]) -> None:
     rows = []
     for job, one in by_job.items():
         hours = (one.gpu_hours_lost, one.gpu_hours_saved, one.node_hours_lost, one.node_hours_saved)
-        rows.append((job, str(one.failures_survived), *(f"{value:,.1f}" for value in hours)))
+        rows.append((job, str(one.failures_survived), *(f"{value:z,.1f}" for value in hours)))
     print_table(("JOB", "FAILURES", "GPU-HOURS LOST", "SAVED", "NODE-HOURS LOST", "SAVED"), rows)
     click.echo("\n" + "\n".join(method_lines(total.baseline)))
 

@@ -205,8 +205,9 @@ class TrainerCheckpoints:
 
     def _resolve(self, path: str) -> SnapshotRef | None:
         """Return the entry that a folder, a label or an id means. None for the Trainer's own checkpoint."""
-        folder = Path(path)
         name = self._series.name
+        path = path.removeprefix(f"{name}:")  # as the commands name a checkpoint
+        folder = Path(path)
         if folders.is_stock(folder):
             return None
         is_own = folder.name == path or folder.absolute().parent.resolve() == self._output_dir.resolve()

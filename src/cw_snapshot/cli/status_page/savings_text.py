@@ -9,8 +9,8 @@ from cw_snapshot.coordinator.admin.status.savings import Baseline, Savings
 def saved_text(savings: Savings) -> str:
     """Return the saving in GPU-hours, or in node-hours if no job had GPUs."""
     if savings.has_gpus:
-        return f"{savings.gpu_hours_saved:,.1f} GPU-hours"
-    return f"{savings.node_hours_saved:,.1f} node-hours"
+        return f"{savings.gpu_hours_saved:z,.1f} GPU-hours"
+    return f"{savings.node_hours_saved:z,.1f} node-hours"
 
 
 def method_lines(baseline: Baseline) -> list[str]:

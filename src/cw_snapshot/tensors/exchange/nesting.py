@@ -20,8 +20,12 @@ MAX_DEPTH = 64
 MODULE_STATE = "state_dict"
 """The form `[pairs, versions]` of an OrderedDict with the attribute `_metadata`, as modules return it."""
 LIGHTNING = "lightning"
-_ADAPTERS = {LIGHTNING: "state_dict", "transformers": "model", "accelerate": "model"}
+_TRAINER = "transformers"
+_ACCELERATE = "accelerate"
+_ADAPTERS = {LIGHTNING: "state_dict", _TRAINER: "model", _ACCELERATE: "model"}
 """The entries in which adapters store `(outline, places, _metadata)`, each with the key of the model."""
+_BESIDE_OUTLINE = re.compile(r"pretrained_files|(files|random|accelerate)\.[0-9]+")
+"""The entries that the adapters for the Trainer and accelerate store whole, beside their outline."""
 _ENTRY = "entry"
 _PAIRS_AT = {"dict": None, "OrderedDict": None, "Counter": None, "defaultdict": 1, MODULE_STATE: 0}
 _LARGE_TUPLE = 1 << 20
@@ -172,15 +176,25 @@ def is_taken_apart(value: Any) -> bool:
 def flattened(state: Any) -> FlatState:
     """Return the entries that DCP would make of a mapping, so that a Reader loads them into that mapping."""
     flat = FlatState()
-    if "pytorch-lightning_version" in fields_of(state):
-        _flatten_for_lightning(state, flat)
+    if adapter := _adapter_of(fields_of(state)):
+        _flatten_for_adapter(adapter, state, flat)
     else:
         flat.outline = rebuilt(state, lambda path, leaf: {_ENTRY: flat.add(path, leaf)})
     return flat
 
 
-def _flatten_for_lightning(state: Any, flat: FlatState) -> None:
-    """Store the state as the Lightning adapter does, so that a Trainer resumes from it."""
+def _adapter_of(fields: Mapping[Any, Any]) -> str | None:
+    """Return the adapter whose checkpoint this is: Lightning's own file, or an export of ours."""
+    if "pytorch-lightning_version" in fields:
+        return LIGHTNING
+    if fields.keys() >= {"model", "step_size", "files.0"}:
+        return _TRAINER
+    is_of_accelerate = "accelerate.0" in fields and tag_of(fields.get(_ACCELERATE)) == "tuple"
+    return _ACCELERATE if is_of_accelerate else None
+
+
+def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
+    """Store the state as that adapter does, so that its trainer resumes from the import."""
     places = []
 
     def outline(value: Any, place: list[Any]) -> Any:
@@ -196,9 +210,17 @@ def _flatten_for_lightning(state: Any, flat: FlatState) -> None:
             pair[1] = outline(pair[1], [*place, pair[0]])
         return copy
 
-    model: Any = fields_of(state).get(_ADAPTERS[LIGHTNING])
-    versions = model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None
-    flat.add((LIGHTNING,), {"tuple": [outline(state, []), {"dict": places}, versions]})
+    fields = fields_of(state)
+    model: Any = fields.get(_ADAPTERS[adapter])
+    rest = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
+    if adapter == _ACCELERATE:
+        rest = fields[_ACCELERATE]["tuple"]
+    if adapter != LIGHTNING:
+        beside = [key for key in fields if isinstance(key, str) and _BESIDE_OUTLINE.fullmatch(key)]
+        for key in beside:
+            flat.add((key,), fields[key])
+        state = {"dict": [pair for pair in pairs_of(state) or () if pair[0] not in (*beside, _ACCELERATE)]}
+    flat.add((adapter,), {"tuple": [outline(state, []), {"dict": places}, *rest]})
 
 
 # --- from flat to nested ------------------------------------------------------------------------
@@ -215,7 +237,10 @@ def nested(flat: FlatState) -> Any:
                 del entries[key]
                 state = _put_together(outline, places, entries)
                 _note_versions(state, model_key, rest[0] if rest else None)
-                (pairs_of(state) or []).extend(_by_paths(entries, flat.paths)["dict"])
+                others = _by_paths(entries, flat.paths)["dict"]
+                if key == _ACCELERATE:  # its step count, without which an import could not be resumed
+                    others.append([key, {"tuple": rest}])
+                (pairs_of(state) or []).extend(others)
                 return state
     return _by_paths(entries, flat.paths)
 

@@ -80,8 +80,9 @@ class StoredCheckpoint:
         self.label = self._stored.storage_meta.checkpoint_id or id_
         if _OUTLINE not in self._stored.state_dict_metadata:
             raise UsageError(
-                what=f"{self.label} was not saved by a Hugging Face Trainer. Give the Trainer a name of its "
-                "own in the repository."
+                what=f"{self.label} was not saved through TrainerCheckpoints, so it lacks the Trainer's "
+                "state. Give this run a name of its own in the repository. To continue a checkpoint that the "
+                "Trainer saved by itself, don't import it: pass its folder as resume_from_checkpoint."
             )
         own = f"random.{rank}"
         values = self._load({}, lambda name: name in (_OUTLINE, own) or name.startswith("files."))
