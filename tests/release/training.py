@@ -69,11 +69,15 @@ def class_facts(public: type) -> Iterator[str]:
                     yield from call_facts(name, member)
 
 
+def facts_of(public: Any) -> Iterator[str]:
+    return call_facts(public.__name__, public) if inspect.isfunction(public) else class_facts(public)
+
+
 def api() -> dict[str, list[str]]:
     public = [getattr(cw_snapshot.torch, name) for name in cw_snapshot.torch.__all__]
     public += [RepositoryCheckpointIO, RepositoryModelParallelStrategy]
     public += [RepositoryCheckpointManager, RepositoryCheckpointManager.Config]
-    return {one.__qualname__: sorted(set(class_facts(one))) for one in public}
+    return {one.__qualname__: sorted(set(facts_of(one))) for one in public}
 
 
 def tensor(dtype: str, seed: int, rows: int = 4) -> torch.Tensor:
