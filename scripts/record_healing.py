@@ -47,7 +47,7 @@ COLOURS = {"bad": r"\bdown\b|killed|^n2 ", "good": r"\brunning\b|identical"}
 """The class of an output line that matches the pattern. The commands themselves print no colours."""
 
 
-class Terminal:
+class SessionRecorder:
     """Runs command lines in the demo's folder, and keeps the lines that a terminal would show."""
 
     def __init__(self, demo: Demo) -> None:
@@ -94,12 +94,12 @@ def record(demo: Demo) -> list[str]:
     demo.command("lab", "up", "--node-count", "5", "--nic-count", "1", "--lab", demo.lab, show=False)
     demo.create_repository()
     train = "cw-snapshot run --job-id {} --nodes n1,n2 -- torchrun train_ddp.py --out {}"
-    Terminal(demo).run(train.format("undisturbed", reference.name))
+    SessionRecorder(demo).run(train.format("undisturbed", reference.name))
     demo.wait("its end", reference, lambda: demo.ended(reference))
     demo.command("wait", "undisturbed", show=False)
     demo.command("rm-job", "undisturbed", show=False)
 
-    terminal = Terminal(demo)
+    terminal = SessionRecorder(demo)
     demo.unfinished.touch()
     terminal.run(f"{train.format('train', out.name)} --slow-while {demo.unfinished.name}")
     demo.wait("step 5", out, lambda: demo.step(out) >= 5)
@@ -122,7 +122,7 @@ def record(demo: Demo) -> list[str]:
     return terminal.lines
 
 
-def kill_and_heal(terminal: Terminal, out: Path) -> None:
+def kill_and_heal(terminal: SessionRecorder, out: Path) -> None:
     demo = terminal.demo
     log = demo.folder / "policy.log"
 

@@ -15,7 +15,7 @@ _HOUR = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Baseline:
+class RestartBaseline:
     """How jobs would come back without cw-snapshot."""
 
     checkpoint_seconds: float = _HOUR
@@ -34,7 +34,7 @@ class Baseline:
 class Savings:
     """The sums over some recoveries. A saving is negative if they were slower than the baseline."""
 
-    baseline: Baseline
+    baseline: RestartBaseline
     failures_survived: int
     first_at: float | None
     """When the first of the recoveries ended, in seconds since 1970."""
@@ -45,7 +45,7 @@ class Savings:
     has_gpus: bool
 
 
-def add_up(recoveries: Iterable[PastRecovery], baseline: Baseline) -> Savings:
+def add_up(recoveries: Iterable[PastRecovery], baseline: RestartBaseline) -> Savings:
     """Return the sums. Each job counts with all its nodes and GPUs, since all wait for the recovery."""
     counted = sorted(recoveries)
     lost = [(recovery, recovery.lost_seconds / _HOUR) for recovery in counted]

@@ -62,12 +62,12 @@ def savings_command(
     \b
     cw-snapshot cluster savings --last 7d --checkpoint-interval 30m --restart-time 15m
     """
-    from cw_snapshot.coordinator.admin.status.savings import Baseline, add_up
+    from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
     from cw_snapshot.coordinator.records.recovery_history import read_recoveries
     from cw_snapshot.coordinator.records.store.opening import open_store
 
-    usual = Baseline()
-    baseline = Baseline(
+    usual = RestartBaseline()
+    baseline = RestartBaseline(
         _seconds("--checkpoint-interval", checkpoint_interval, usual.checkpoint_seconds),
         _seconds("--restart-time", restart_time, usual.restart_seconds),
     )

@@ -404,7 +404,7 @@ class _Objects(NamedTuple):
 
     pickles: list[tuple[Any, io.BytesIO]]
     inner: list[_Target]
-    to_rebuild: list[tuple[Any, _subclasses.Description, dict[str, Piece]]]
+    to_rebuild: list[tuple[Any, _subclasses.StoredSubclass, dict[str, Piece]]]
 
 
 def _plan_objects(items: Iterable[Any], stored: Mapping[str, Any], entry: Entry, planner: Any) -> _Objects:
@@ -440,7 +440,7 @@ def _planned_targets(entry: Entry, items: Iterable[Any], planner: Any) -> list[_
 
 
 def _read_subclass(
-    entry: Entry, description: _subclasses.Description, pieces: Mapping[str, Piece]
+    entry: Entry, description: _subclasses.StoredSubclass, pieces: Mapping[str, Piece]
 ) -> io.BytesIO:
     """Return a new tensor of the subclass as a pickle, since a planner takes a new value in no other form."""
     copies = 3  # the arrays, the pickle, and what the planner makes of the pickle

@@ -28,7 +28,7 @@ from cw_snapshot.tensors.layout import ByteArray
 from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
 from cw_snapshot.torch._failures import wait_before_exit
 from cw_snapshot.torch._staging import Staging, tensor_of
-from cw_snapshot.torch._subclasses import Flattened, flatten
+from cw_snapshot.torch._subclasses import FlattenedSubclass, flatten
 from cw_snapshot.torch._torch_versions import NEWEST, OLDEST
 from cw_snapshot.torch._turns import Turn, TurnQueue
 from cw_snapshot.torch._values import checked_local_tensor, decode_value, encode_value
@@ -264,7 +264,7 @@ def _capture_tensor(key: str, given: torch.Tensor, tensors: dict[str, torch.Tens
 
 
 def _capture_subclass(
-    key: str, given: torch.Tensor, flat: Flattened, tensors: dict[str, torch.Tensor]
+    key: str, given: torch.Tensor, flat: FlattenedSubclass, tensors: dict[str, torch.Tensor]
 ) -> _Build:
     inner = {name: _capture_tensor(f"{key}.{name}", one, tensors) for name, one in flat.inner.items()}
 

@@ -39,7 +39,7 @@ _BY_BLOCK = ("codes", "scale")
 _TABLE = "qmap"
 
 
-class Description(NamedTuple):
+class StoredSubclass(NamedTuple):
     """A stored subclass, as a whole tensor."""
 
     module: str
@@ -60,7 +60,7 @@ class Description(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Flattened:
+class FlattenedSubclass:
     """A subclass, or a rank's shard of a subclass, taken apart."""
 
     kind: type
@@ -70,7 +70,7 @@ class Flattened:
     """Encoded."""
     inner: Mapping[str, torch.Tensor]
 
-    def describe(self, name: str, shape: Shape) -> Description:
+    def describe(self, name: str, shape: Shape) -> StoredSubclass:
         """Return the description of the whole tensor, which has this name and shape."""
         context = self.context
         if class_name(self.kind) in _BLOCKWISE:
@@ -80,7 +80,9 @@ class Flattened:
             ]
             context = encode_value(name, whole)
         inner = [[attribute, f"{name}.{attribute}"] for attribute in self.inner]
-        return Description(self.kind.__module__, self.kind.__qualname__, self.dtype, [*shape], context, inner)
+        return StoredSubclass(
+            self.kind.__module__, self.kind.__qualname__, self.dtype, [*shape], context, inner
+        )
 
     def pieces(self, name: str, shape: Shape, offsets: Shape) -> dict[Piece, torch.Tensor]:
         """Return each inner tensor as a piece of the whole's inner tensor. The shard begins at `offsets`.
@@ -112,12 +114,12 @@ class Flattened:
         return replace(piece, shape=(length, *piece.shape[1:]), offsets=(start, *piece.offsets[1:]))
 
 
-def flatten(key: str, given: Any) -> Flattened | None:
+def flatten(key: str, given: Any) -> FlattenedSubclass | None:
     """Take apart a subclass, or this rank's shard of a DTensor around a subclass. None for anything else.
 
     :raises UnsupportedValueError: its context or an inner tensor can't be stored.
     """
-    if isinstance(given, Flattened):
+    if isinstance(given, FlattenedSubclass):
         return given
     local = local_tensor(given) if isinstance(given, torch.Tensor) else None
     if local is None or not hasattr(local, "__tensor_unflatten__") or hasattr(local, "trigger_wait"):
@@ -133,10 +135,12 @@ def flatten(key: str, given: Any) -> Flattened | None:
             raise UnsupportedValueError(key=f"{key}.{attribute}", what=f"a {class_name(type(tensor))}")
         inner[attribute] = checked_local_tensor(f"{key}.{attribute}", tensor)
     encoded = encode_value(key, context)
-    return Flattened(type(local), dtype_name(local.dtype), tuple(local.shape), encoded, inner)
+    return FlattenedSubclass(type(local), dtype_name(local.dtype), tuple(local.shape), encoded, inner)
 
 
-def stored_form(flat: Flattened, item: Any) -> tuple[Description | None, dict[Piece, torch.Tensor]]:
+def stored_form(
+    flat: FlattenedSubclass, item: Any
+) -> tuple[StoredSubclass | None, dict[Piece, torch.Tensor]]:
     """Return what the rank stores for DCP's write item. The first shard stores what all shards share."""
     name, shape, offsets = item.index.fqn, tuple(item.tensor_data.size), tuple(item.tensor_data.chunk.offsets)
     try:
@@ -150,13 +154,13 @@ def stored_form(flat: Flattened, item: Any) -> tuple[Description | None, dict[Pi
     return flat.describe(name, shape), pieces
 
 
-def description_in(encoded: Any) -> Description | None:
+def description_in(encoded: Any) -> StoredSubclass | None:
     """Return the description if this stored object is one. A malformed one raises ValueError."""
     if type(encoded) is not dict or list(encoded) != [_TAG]:
         return None
-    if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(Description._fields):
+    if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(StoredSubclass._fields):
         raise ValueError("a tensor subclass is not described by six parts")
-    found = Description(*encoded[_TAG])
+    found = StoredSubclass(*encoded[_TAG])
     pairs = _is_list_of(list, found.inner) and all(
         _is_list_of(str, one) and len(one) == 2 for one in found.inner
     )
@@ -166,7 +170,7 @@ def description_in(encoded: Any) -> Description | None:
 
 
 def pieces_to_fill(
-    name: str, stored: Description, tensors: Mapping[str, Piece], target: torch.Tensor
+    name: str, stored: StoredSubclass, tensors: Mapping[str, Piece], target: torch.Tensor
 ) -> dict[Piece, torch.Tensor]:
     """Return the inner tensors of `target`, by the stored pieces that belong into them.
 
@@ -191,7 +195,7 @@ def pieces_to_fill(
     return pieces
 
 
-def pieces_to_rebuild(name: str, stored: Description, tensors: Mapping[str, Piece]) -> dict[str, Piece]:
+def pieces_to_rebuild(name: str, stored: StoredSubclass, tensors: Mapping[str, Piece]) -> dict[str, Piece]:
     """Return the inner tensors by attribute, for a load whose state has no tensor to fill."""
     # `__tensor_unflatten__` is the class's own code, so the checkpoint must not choose any class it likes.
     if stored.kind not in _BLOCKWISE or names_a_class(stored.context):
@@ -202,7 +206,7 @@ def pieces_to_rebuild(name: str, stored: Description, tensors: Mapping[str, Piec
     return {attribute: tensors[tensor] for attribute, tensor in stored.inner}
 
 
-def rebuild(stored: Description, inner: Mapping[str, torch.Tensor]) -> torch.Tensor:
+def rebuild(stored: StoredSubclass, inner: Mapping[str, torch.Tensor]) -> torch.Tensor:
     """Return the subclass around the tensors that `pieces_to_rebuild` has named."""
     kind = imported_class(stored.module, stored.qualname)
     strides = [math.prod(stored.shape[at + 1 :]) for at in range(len(stored.shape))]
@@ -216,7 +220,7 @@ def _is_list_of(kind: type, value: Any) -> bool:
     return type(value) is list and all(type(one) is kind for one in value)
 
 
-def _essence(description: Description) -> Description:
+def _essence(description: StoredSubclass) -> StoredSubclass:
     """Leave out the dtype that blockwise state only appears to have, which torchao's views change."""
     if description.kind not in _BLOCKWISE or type(description.context) is not list:
         return description

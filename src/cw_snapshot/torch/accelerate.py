@@ -15,10 +15,10 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.series import RepositoryLike, Series
 from cw_snapshot.torch._accelerate import loader_position as loaders
-from cw_snapshot.torch._accelerate.loader_position import Cursor, Division, Position
+from cw_snapshot.torch._accelerate.loader_position import BatchSharding, LoaderPosition, ResumableLoader
 from cw_snapshot.torch._accelerate.state import (
-    Prepared,
-    States,
+    PreparedObjects,
+    PreparedStateAccess,
     mismatch,
     module_versions,
     pretrained_files,
@@ -59,14 +59,14 @@ class RepositoryCheckpointer:
         self._reader = Reader(series.repository, name)
         # The saves' collectives run beside the training's, so they need a group of their own.
         self._group = dist.new_group(backend="gloo") if accelerator.num_processes > 1 else None
-        self._states = States()
+        self._states = PreparedStateAccess()
         self._saving: Future[Any] | None = None
         self._has_loaded = False
         self._steps = 0
         self._saved_steps = 0
         self._in_batch = False
-        self._cursor: Cursor | None = None
-        self._loaded_position: tuple[int, Position] | None = None
+        self._cursor: ResumableLoader | None = None
+        self._loaded_position: tuple[int, LoaderPosition] | None = None
         """The number of the loader that `epochs` was given, and the position in that loader."""
 
     @property
@@ -97,12 +97,12 @@ class RepositoryCheckpointer:
         number = self._number_of(loader)
         if not self._has_loaded:
             self.load_state()
-        saved_number, position = self._loaded_position or (number, Position())
+        saved_number, position = self._loaded_position or (number, LoaderPosition())
         if saved_number != number:
             raise UsageError(
                 what="The saved run gave epochs another of its prepared loaders: pass that loader."
             )
-        self._cursor = Cursor(loader, position, replay=replay)
+        self._cursor = ResumableLoader(loader, position, replay=replay)
         return self._epochs(self._cursor, count, save_every)
 
     def save_state(self, label: str | None = None) -> None:
@@ -157,7 +157,7 @@ class RepositoryCheckpointer:
     # --- private ------------------------------------------------------------------------------
 
     def _epochs(
-        self, cursor: Cursor, count: int, save_every: int | None
+        self, cursor: ResumableLoader, count: int, save_every: int | None
     ) -> Iterator[tuple[int, Iterator[Any]]]:
         try:
             for epoch in range(cursor.position.epoch, count):
@@ -173,7 +173,7 @@ class RepositoryCheckpointer:
             self.save_state()
         self.wait()
 
-    def _batches(self, cursor: Cursor, save_every: int | None) -> Iterator[Any]:
+    def _batches(self, cursor: ResumableLoader, save_every: int | None) -> Iterator[Any]:
         for batch in cursor.batches():
             self._in_batch = True
             yield batch
@@ -190,8 +190,8 @@ class RepositoryCheckpointer:
         self._steps = self.step
         self._in_batch = False
 
-    def _prepared(self) -> Prepared:
-        prepared = Prepared.of(self._accelerator)
+    def _prepared(self) -> PreparedObjects:
+        prepared = PreparedObjects.of(self._accelerator)
         for loader in prepared.loaders:
             loaders.refuse_unknown_order(loader)
         return prepared
@@ -209,7 +209,7 @@ class RepositoryCheckpointer:
             dist.broadcast_object_list(chosen, src=0, group=self._group)
         return chosen[0]
 
-    def _own_values(self, prepared: Prepared) -> dict[str, Any]:
+    def _own_values(self, prepared: PreparedObjects) -> dict[str, Any]:
         accelerator, device = self._accelerator, self._accelerator.device
         where = self._loaded_position
         if self._cursor:
@@ -238,11 +238,11 @@ class RepositoryCheckpointer:
         if device.type != "cpu":
             values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
         if where:
-            division = Division.of(prepared.loaders[where[0]], accelerator.num_processes)
+            division = BatchSharding.of(prepared.loaders[where[0]], accelerator.num_processes)
             values["position"] = (where[0], tuple(where[1]), tuple(division))
         return values
 
-    def _load(self, prepared: Prepared, stored: Any, *, restart_epoch: bool) -> None:
+    def _load(self, prepared: PreparedObjects, stored: Any, *, restart_epoch: bool) -> None:
         accelerator, entries = self._accelerator, stored.state_dict_metadata
         label = stored.storage_meta.checkpoint_id or stored.storage_meta.save_id
         if _OUTLINE not in entries:
@@ -283,8 +283,8 @@ class RepositoryCheckpointer:
             torch.get_device_module(device).set_rng_state(own["devices"][device.type], device)
 
     def _position_in(
-        self, prepared: Prepared, own: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
-    ) -> tuple[int, Position] | None:
+        self, prepared: PreparedObjects, own: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
+    ) -> tuple[int, LoaderPosition] | None:
         """Return the saved position for this run's loader. Refuse before anything is loaded."""
         for loader, (_, _, state) in zip(prepared.loaders, own["loaders"], strict=True):
             fits = (state is not None) == loaders.is_stateful(loader) and (same_ranks or state is None)
@@ -297,10 +297,10 @@ class RepositoryCheckpointer:
             return None
         number, position, division = own["position"]
         if restart_epoch:
-            return number, Position(Position(*position).epoch)
+            return number, LoaderPosition(LoaderPosition(*position).epoch)
         loader = prepared.loaders[number]
-        here = Division.of(loader, self._accelerator.num_processes)
-        return number, loaders.moved(Position(*position), Division(*division), here, loader)
+        here = BatchSharding.of(loader, self._accelerator.num_processes)
+        return number, loaders.moved(LoaderPosition(*position), BatchSharding(*division), here, loader)
 
 
 def _refuse_unsupported(accelerator: Any) -> None:

@@ -65,7 +65,7 @@ class TrainerCheckpoints:
             repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase
         )
         self._writer = Writer(self._series.repository, name, defer=defer)
-        self._rotation = folders.Rotation(self._series)
+        self._rotation = folders.CheckpointRotation(self._series)
         self._capture = StateCapture()
         self._finishing: Future[None] | None = None
         self._folder_being_saved: Path | None = None

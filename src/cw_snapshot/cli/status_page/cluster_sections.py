@@ -13,7 +13,7 @@ from cw_snapshot.cli.status_page.texts import LONGEST, figure, span_text, utc_te
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
-from cw_snapshot.coordinator.admin.status.savings import Baseline, add_up
+from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
@@ -154,7 +154,7 @@ def recoveries(found: StatusOverview) -> Iterator[Html]:
 
 def savings(found: StatusOverview) -> Iterator[Html]:
     """Yield the section that adds up all recorded recoveries, if there are any."""
-    total = add_up(found.recoveries, Baseline())
+    total = add_up(found.recoveries, RestartBaseline())
     if total.first_at is None:
         return
     figures = tag(

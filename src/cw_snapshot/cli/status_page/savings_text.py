@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cw_snapshot.cli.status_page.texts import span_text
-from cw_snapshot.coordinator.admin.status.savings import Baseline, Savings
+from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, Savings
 
 
 def saved_text(savings: Savings) -> str:
@@ -13,7 +13,7 @@ def saved_text(savings: Savings) -> str:
     return f"{savings.node_hours_saved:z,.1f} node-hours"
 
 
-def method_lines(baseline: Baseline) -> list[str]:
+def method_lines(baseline: RestartBaseline) -> list[str]:
     """Return the sentences that say how the saving is estimated."""
     return [
         "A failure's cost is measured: the time that the job was down, plus the work that it did again.",

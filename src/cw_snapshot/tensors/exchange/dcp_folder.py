@@ -24,10 +24,10 @@ from cw_snapshot.tensors.exchange.inputs import (
     checked_shape,
     unnamed_tensor,
 )
-from cw_snapshot.tensors.exchange.nesting import FlatState, Unconvertible, described, parse_path
+from cw_snapshot.tensors.exchange.nesting import FlatState, UnsupportedObject, described, parse_path
 from cw_snapshot.tensors.exchange.pickle_parser import DICT, PickledCall, PickleParser
 from cw_snapshot.tensors.exchange.stored import StoredState
-from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder, Pickled
+from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder, PickleOpcodes
 from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file, write_torch_file
 from cw_snapshot.tensors.layout import DTYPES, Piece, Shape
 
@@ -91,13 +91,15 @@ def _shards(stored: StoredState, whole: Piece) -> list[Piece]:
     return [box for piece in stored.shards(whole.name) for box in cut(piece, LARGEST_SHARD)] or [whole]
 
 
-def _object(builder: PickleBuilder, name: str, **fields: Any) -> Pickled:
+def _object(builder: PickleBuilder, name: str, **fields: Any) -> PickleOpcodes:
     return builder.instance(name, {"dict": list(fields.items())})
 
 
-def _description(builder: PickleBuilder, shards: list[Piece] | None) -> Pickled:
+def _description(builder: PickleBuilder, shards: list[Piece] | None) -> PickleOpcodes:
     if shards is None:
-        return Pickled(builder.name(_CLASSES + "BytesStorageMetadata") + pickle.EMPTY_TUPLE + pickle.NEWOBJ)
+        return PickleOpcodes(
+            builder.name(_CLASSES + "BytesStorageMetadata") + pickle.EMPTY_TUPLE + pickle.NEWOBJ
+        )
     layout = builder.call("torch.serialization._get_layout", "torch.strided")
     contiguous = builder.call(_CLASSES + "_MEM_FORMAT_ENCODING", 0)
     properties = (builder.dtype(shards[0].dtype), layout, False, contiguous, False)
@@ -200,7 +202,7 @@ def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape
     properties = about["properties"]
     named = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
     if (dtype := named.name.removeprefix("torch.")) not in DTYPES:
-        return Unconvertible(f"a tensor of {named.name}")
+        return UnsupportedObject(f"a tensor of {named.name}")
     whole = replace(unnamed_tensor(dtype, _size(about["size"])), name=name)
     shards = []
     for chunk in map(_fields, about["chunks"]):
@@ -210,7 +212,7 @@ def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape
         if not box.nbytes:
             continue
         found = _read_item(places.pop((name, box.offsets)))
-        if isinstance(found, Unconvertible):
+        if isinstance(found, UnsupportedObject):
             return found
         if not isinstance(found, FileTensor) or (found.whole.dtype, found.whole.shape) != (dtype, box.sizes):
             raise ValueError(f"a shard of {name[:200]!r} is not the tensor that the metadata describes")

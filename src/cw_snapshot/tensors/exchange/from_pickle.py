@@ -14,7 +14,7 @@ import numpy as np
 
 from cw_snapshot.tensors.exchange.errors import NotConvertibleError
 from cw_snapshot.tensors.exchange.inputs import Extent, FileShard, FileTensor, checked_shape, unnamed_tensor
-from cw_snapshot.tensors.exchange.nesting import MAX_DEPTH, MODULE_STATE, Unconvertible
+from cw_snapshot.tensors.exchange.nesting import MAX_DEPTH, MODULE_STATE, UnsupportedObject
 from cw_snapshot.tensors.exchange.pickle_parser import DICT, PERSISTENT, PickledCall, PickledName
 from cw_snapshot.tensors.exchange.to_pickle import NUMPY_DTYPE, STORAGES, UNTYPED_STORAGE
 from cw_snapshot.tensors.host_memory import require_memory
@@ -47,10 +47,10 @@ class PickleConverter:
         self._storage = storage
         self._depth = 0
         self.refused = False
-        """Whether any part has become `Unconvertible`."""
+        """Whether any part has become `UnsupportedObject`."""
 
     def value(self, found: Any) -> Any:
-        """Return the value, with `FileTensor` and `Unconvertible` leaves. May raise one of `MALFORMED`."""
+        """Return the value with `FileTensor` and `UnsupportedObject` leaves. May raise `MALFORMED`."""
         self.spend(_COST_OF_A_VALUE)
         if self._depth > MAX_DEPTH:
             raise ValueError(f"its values hold themselves, or are nested more than {MAX_DEPTH} deep")
@@ -59,7 +59,7 @@ class PickleConverter:
             return self._convert(found)
         except NotConvertibleError as refusal:
             self.refused = True
-            return Unconvertible(str(refusal))
+            return UnsupportedObject(str(refusal))
         finally:
             self._depth -= 1
 

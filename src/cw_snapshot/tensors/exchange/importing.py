@@ -23,7 +23,7 @@ from cw_snapshot.tensors.exchange.inputs import FileTensor, InputFile, InputFold
 from cw_snapshot.tensors.exchange.nesting import (
     MODULE_STATE,
     FlatState,
-    Unconvertible,
+    UnsupportedObject,
     converted,
     described,
     flattened,
@@ -167,13 +167,13 @@ def _unknown_form(source: Path, what: str) -> ImportRefusedError:
 
 def _supported(value: Any) -> Any:
     for leaf in leaves(value):
-        if isinstance(leaf, Unconvertible):
+        if isinstance(leaf, UnsupportedObject):
             raise NotConvertibleError(leaf.what)
     return value
 
 
 def _flat(state: Any, left_out: list[str]) -> FlatState:
-    if isinstance(state, Unconvertible):
+    if isinstance(state, UnsupportedObject):
         raise NotConvertibleError(f"reading it would run {state.what}")
     if is_taken_apart(state):
         flat = flattened(converted(state, _supported, left_out))
@@ -182,7 +182,7 @@ def _flat(state: Any, left_out: list[str]) -> FlatState:
         flat.outline = flat.outline["dict"][0][1] if flat.entries else None
     # The modules' versions belong to no entry, so they can't be left out.
     for leaf in leaves([flat.outline, *(one for one in flat.entries.values() if type(one) is dict)]):
-        if isinstance(leaf, Unconvertible):
+        if isinstance(leaf, UnsupportedObject):
             raise NotConvertibleError(f"reading it would run {leaf.what}")
     return flat
 

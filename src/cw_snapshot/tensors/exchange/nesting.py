@@ -40,7 +40,7 @@ KeyPath = tuple[str | int, ...]
 
 
 @dataclass(frozen=True)
-class Unconvertible:
+class UnsupportedObject:
     """Stands for an object whose class is not in the table."""
 
     what: str

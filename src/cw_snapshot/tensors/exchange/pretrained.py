@@ -26,7 +26,14 @@ from cw_snapshot.tensors.engine_names import (
 from cw_snapshot.tensors.exchange.boxes import dense_strides
 from cw_snapshot.tensors.exchange.errors import ExportRefusedError, ImportRefusedError, reading_file
 from cw_snapshot.tensors.exchange.inputs import FileShard, FileTensor, InputFile, InputFolder, unnamed_tensor
-from cw_snapshot.tensors.exchange.nesting import KeyPath, Unconvertible, dotted, fields_of, rebuilt, tag_of
+from cw_snapshot.tensors.exchange.nesting import (
+    KeyPath,
+    UnsupportedObject,
+    dotted,
+    fields_of,
+    rebuilt,
+    tag_of,
+)
 from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file
 from cw_snapshot.tensors.folder import ADAPTER, MODEL, is_small_file
 from cw_snapshot.tensors.layout import DTYPES, Piece, unwrapped_names
@@ -89,7 +96,7 @@ def _read_shards(folder: InputFolder, index: InputFile) -> Any:
             raise ValueError("it is too large for an index")
         homes = JsonFields(parse_object(bytes(index.whole.read()))).mapping("weight_map")
         shards = {name: _read_weights(folder.file(name)) for name in sorted(set(homes.values()))}
-        if refused := [one for one in shards.values() if isinstance(one, Unconvertible)]:
+        if refused := [one for one in shards.values() if isinstance(one, UnsupportedObject)]:
             return refused[0]
         found = {name: fields_of(shard) for name, shard in shards.items()}
         if missing := [name for name, home in homes.items() if name not in found[home]]:
@@ -120,7 +127,7 @@ def read_safetensors(file: InputFile) -> Any:
                 raise ValueError("its tensors overlap or leave a gap")
             covered = end
             if (dtype := _DTYPES.get(str(about["dtype"]))) is None:
-                pairs.append([name, Unconvertible(f"a tensor of {str(about['dtype'])[:20]!a}")])
+                pairs.append([name, UnsupportedObject(f"a tensor of {str(about['dtype'])[:20]!a}")])
                 continue
             whole = unnamed_tensor(dtype, about["shape"])
             if whole.nbytes != part.size:

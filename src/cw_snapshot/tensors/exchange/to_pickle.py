@@ -41,7 +41,7 @@ _SAFE_BY_DEFAULT = re.compile(
 """Those of this module's own names that `torch.load` accepts with `weights_only=True`."""
 
 
-class Pickled(bytes):
+class PickleOpcodes(bytes):
     """Opcodes that leave one object on the stack. As a leaf of a value, they are written as they are."""
 
 
@@ -74,7 +74,7 @@ class PickleBuilder:
             return self.tensor(value, value)
         if kind is bytes:
             return self.call("_codecs.encode", value.decode("latin1"), "latin1")
-        return value if kind is Pickled else _plain(value)
+        return value if kind is PickleOpcodes else _plain(value)
 
     def batch(self, values: Iterable[Any], opcode: bytes) -> bytes:
         written = b"".join(map(self.value, values))
@@ -83,18 +83,18 @@ class PickleBuilder:
     def pairs(self, pairs: Any) -> bytes:
         return self.batch((part for key, one in pairs for part in (key, one)), pickle.SETITEMS)
 
-    def name(self, name: str) -> Pickled:
+    def name(self, name: str) -> PickleOpcodes:
         if not _SAFE_BY_DEFAULT.fullmatch(name):
             self.classes.add(name)
         module, _, last = name.rpartition(".")
-        return Pickled(pickle.GLOBAL + f"{module}\n{last}\n".encode())
+        return PickleOpcodes(pickle.GLOBAL + f"{module}\n{last}\n".encode())
 
-    def call(self, name: str, *arguments: Any) -> Pickled:
-        return Pickled(self.name(name) + self.value(arguments) + pickle.REDUCE)
+    def call(self, name: str, *arguments: Any) -> PickleOpcodes:
+        return PickleOpcodes(self.name(name) + self.value(arguments) + pickle.REDUCE)
 
-    def instance(self, name: str, state: Any) -> Pickled:
+    def instance(self, name: str, state: Any) -> PickleOpcodes:
         """Return opcodes that make an object without calling `__init__`, and then set its state."""
-        return Pickled(
+        return PickleOpcodes(
             self.name(name) + pickle.EMPTY_TUPLE + pickle.NEWOBJ + self.value(state) + pickle.BUILD
         )
 
@@ -105,12 +105,12 @@ class PickleBuilder:
         storage = self.value(("storage", kind, str(len(self.storages)), "cpu", count)) + pickle.BINPERSID
         self.storages.append(data)
         hooks = self.call("collections.OrderedDict")
-        arguments = (Pickled(storage), 0, piece.sizes, dense_strides(piece.sizes), False, hooks)
+        arguments = (PickleOpcodes(storage), 0, piece.sizes, dense_strides(piece.sizes), False, hooks)
         if typed:
             return self.call("torch._utils._rebuild_tensor_v2", *arguments)
         return self.call("torch._utils._rebuild_tensor_v3", *arguments, self.dtype(piece.dtype))
 
-    def dtype(self, name: str) -> Pickled:
+    def dtype(self, name: str) -> PickleOpcodes:
         if name not in DTYPES:
             raise ValueError(f"the dtype {name[:80]!r} is unknown")
         return self.name(f"torch.{name}")
@@ -136,7 +136,7 @@ class PickleBuilder:
         # The form of state that BUILD needs depends on `slots` and `frozen`, which are not stored. This way
         # is right for every dataclass.
         setter = self.call("builtins.getattr", self.name("builtins.object"), "__setattr__")
-        itself = Pickled(pickle.LONG_BINGET + slot)
+        itself = PickleOpcodes(pickle.LONG_BINGET + slot)
         calls = (setter + self.value((itself, key, one)) + pickle.REDUCE + pickle.POP for key, one in fields)
         return made + b"".join(calls)
 
@@ -173,7 +173,7 @@ def _inline_tensor(builder: PickleBuilder, parts: list[Any]) -> bytes:
     return builder.tensor(piece, data)
 
 
-def _numpy_dtype(builder: PickleBuilder, text: str) -> Pickled:
+def _numpy_dtype(builder: PickleBuilder, text: str) -> PickleOpcodes:
     # An array of objects would take its bytes for pointers.
     if not NUMPY_DTYPE.fullmatch(text):
         raise NotConvertibleError(f"a numpy array of {text[:20]!a}")

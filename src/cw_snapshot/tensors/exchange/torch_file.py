@@ -10,7 +10,7 @@ from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, 
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
 from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES, STORAGE_DTYPES, PickleConverter, storage_of
 from cw_snapshot.tensors.exchange.inputs import Extent
-from cw_snapshot.tensors.exchange.nesting import Unconvertible
+from cw_snapshot.tensors.exchange.nesting import UnsupportedObject
 from cw_snapshot.tensors.exchange.pickle_parser import PickleParser
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
 from cw_snapshot.tensors.layout import DTYPES, Piece
@@ -41,7 +41,7 @@ def is_torch_file(data: Extent) -> bool:
 
 
 def read_torch_file(data: Extent) -> Any:
-    """Return the saved value, with `FileTensor` and `Unconvertible` leaves."""
+    """Return the saved value, with `FileTensor` and `UnsupportedObject` leaves."""
     with reading_file(data.file.path):
         if not is_torch_file(data):
             raise ValueError("it does not begin as `torch.save` begins a file")
@@ -60,7 +60,7 @@ def read_torch_file(data: Extent) -> Any:
         value = converter.value(found)
     # No ordinary pickle has a name that its value does not use, so nothing in such a file is trusted.
     if (foreign := parser.names - KNOWN_NAMES) and not converter.refused:
-        return Unconvertible(min(foreign))
+        return UnsupportedObject(min(foreign))
     return value
 
 

@@ -27,7 +27,7 @@ _FETCHED_AGAIN = 2
 _RESTART = "Pass restart_epoch=True to load_state, which begins the saved epoch again from its first batch."
 
 
-class Position(NamedTuple):
+class LoaderPosition(NamedTuple):
     """Stored as a plain tuple, so that a checkpoint does not name this class."""
 
     epoch: int = 0
@@ -95,7 +95,7 @@ def set_generator_states(loader: Any, states: tuple[Any, ...]) -> None:
     set_own_generator_states(loader, states[1])
 
 
-class Division(NamedTuple):
+class BatchSharding(NamedTuple):
     """How a loader divides its data into the ranks' batches."""
 
     ranks: int
@@ -106,7 +106,7 @@ class Division(NamedTuple):
     shuffler: str
 
     @classmethod
-    def of(cls, loader: Any, ranks: int) -> Division:
+    def of(cls, loader: Any, ranks: int) -> BatchSharding:
         shuffler = type(_sampler_of(loader)).__name__
         if _generators_of(loader)[1] is not None:
             shuffler += " with a generator"
@@ -115,7 +115,7 @@ class Division(NamedTuple):
         return cls(ranks, len(loader.dataset), getattr(loader, "total_batch_size", None), shuffler)
 
 
-def moved(position: Position, saved: Division, here: Division, loader: Any) -> Position:
+def moved(position: LoaderPosition, saved: BatchSharding, here: BatchSharding, loader: Any) -> LoaderPosition:
     """Return the position for a loader that may divide the data in another way than the saved one did."""
     if saved == here or not position.batches:
         return position
@@ -133,16 +133,16 @@ def moved(position: Position, saved: Division, here: Division, loader: Any) -> P
     batches, repeated = divmod(position.batches * saved.samples_per_batch, here.samples_per_batch)
     if repeated:
         _log.warning("The batches have another size than at the save, so %d samples are repeated.", repeated)
-    return position._replace(batches=min(batches, len(loader))) if batches else Position(position.epoch)
+    return position._replace(batches=min(batches, len(loader))) if batches else LoaderPosition(position.epoch)
 
 
-class Cursor:
+class ResumableLoader:
     """Iterates over a loader's epochs, from a position on, and keeps that position.
 
     :param replay: whether a resume loads all of the epoch's earlier batches instead of skipping them.
     """
 
-    def __init__(self, loader: Any, position: Position, *, replay: bool) -> None:
+    def __init__(self, loader: Any, position: LoaderPosition, *, replay: bool) -> None:
         self.loader = loader
         self.position = position
         self._replay = replay
@@ -175,7 +175,7 @@ class Cursor:
     def begin_epoch(self, epoch: int) -> None:
         """Move to the start of that epoch, unless the position is in that epoch."""
         if epoch != self.position.epoch:
-            self.position = Position(epoch, loader_state=self._state())
+            self.position = LoaderPosition(epoch, loader_state=self._state())
 
     def _resumed(self) -> Iterator[Any]:
         loader, position = self.loader, self.position

@@ -4,7 +4,7 @@
     models.N.model.NAME further models, from 1 on
     optimizers.N...     the optimizers' state_dicts; also `schedulers`, `objects` and `scaler`
 
-accelerate has no public list of what it has prepared, so `Prepared.of` reads its private lists.
+accelerate has no public list of what it has prepared, so `PreparedObjects.of` reads its private lists.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cw_snapshot.torch._adapters import Place, parameters_of, take_apart
 _MODEL_PARTS = ("model", "adapters", "unfrozen", "buffers", "models")
 
 
-class Prepared(NamedTuple):
+class PreparedObjects(NamedTuple):
     """What `accelerator.save_state` would save."""
 
     models: list[Any]
@@ -39,7 +39,7 @@ class Prepared(NamedTuple):
     loaders: list[Any]
 
     @classmethod
-    def of(cls, accelerator: Any) -> Prepared:
+    def of(cls, accelerator: Any) -> PreparedObjects:
         if any(
             isinstance(one, FullyShardedDataParallel)
             for model in accelerator._models
@@ -69,13 +69,13 @@ def unsupported(what: str) -> UsageError:
     )
 
 
-class States:
+class PreparedStateAccess:
     """Takes the state of prepared objects, and gives it back."""
 
     def __init__(self) -> None:
         self._adapter_captures: dict[int, Any] = {}
 
-    def capture(self, prepared: Prepared) -> dict[str, Any]:
+    def capture(self, prepared: PreparedObjects) -> dict[str, Any]:
         nested = self._of_models(prepared)
         for kind, objects in prepared.besides_models().items():
             nested[kind] = [one.state_dict() for one in objects]
@@ -84,7 +84,7 @@ class States:
         return nested
 
     def targets(
-        self, prepared: Prepared, places: Mapping[str, Place], stored: Mapping[str, Any], label: str
+        self, prepared: PreparedObjects, places: Mapping[str, Place], stored: Mapping[str, Any], label: str
     ) -> dict[str, Any]:
         """Return by name the tensors that a load fills in place: the models' tensors, and all shards.
 
@@ -104,7 +104,7 @@ class States:
         targets.update({name: one for name, one in registered.items() if isinstance(one, DTensor)})
         return targets | _optimizer_shards(prepared, places, stored)
 
-    def restore(self, prepared: Prepared, nested: Mapping[str, Any], versions: list[Any]) -> None:
+    def restore(self, prepared: PreparedObjects, nested: Mapping[str, Any], versions: list[Any]) -> None:
         """:param versions: for each model, what `module_versions` gave at the save."""
         for at, model in enumerate(prepared.models):
             _load_model(model, nested["models"][at] if at else nested, versions[at])
@@ -112,7 +112,7 @@ class States:
             for one, state in zip(objects, nested[kind], strict=True):
                 one.load_state_dict(state)
 
-    def _of_models(self, prepared: Prepared) -> dict[str, Any]:
+    def _of_models(self, prepared: PreparedObjects) -> dict[str, Any]:
         parts = {at: self._of_model(at, model) for at, model in enumerate(prepared.models)}
         return {**parts.pop(0, {}), "models": parts}
 
@@ -131,7 +131,7 @@ def module_versions(nested: Mapping[str, Any]) -> list[Any]:
     return [getattr(one.get("model"), "_metadata", None) for one in (nested, *nested["models"].values())]
 
 
-def pretrained_files(prepared: Prepared) -> tuple[tuple[str, bytes], ...]:
+def pretrained_files(prepared: PreparedObjects) -> tuple[tuple[str, bytes], ...]:
     """Return the first model's configuration, if that is a model of transformers or peft."""
     if not prepared.models or "transformers.modeling_utils" not in sys.modules:
         return ()
@@ -188,7 +188,7 @@ def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> 
 
 
 def _optimizer_shards(
-    prepared: Prepared, places: Mapping[str, Place], stored: Mapping[str, Any]
+    prepared: PreparedObjects, places: Mapping[str, Place], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return an empty shard for each stored tensor of a sharded parameter. A new optimizer has no state."""
     parameters = [dict(enumerate(parameters_of(one))) for one in prepared.optimizers]

@@ -111,7 +111,7 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
         (folder / name).write_bytes(data)
 
 
-class Rotation:
+class CheckpointRotation:
     """`save_total_limit` for a series. Only durable entries count, and none that is marked as bad."""
 
     def __init__(self, series: Series) -> None:
