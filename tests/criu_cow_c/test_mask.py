@@ -154,6 +154,40 @@ def test_smaps_without_a_walk(drivers: dict[str, Path], job: Job, tmp_path: Path
         assert set(found.split()) == set(text.split()) - ({"sd"} if (start, end) == plain else set())
 
 
+@pytest.mark.parametrize(
+    ("name", "below", "above"), [("[heap]", 0, PAGE), ("[heap]", 0, -PAGE), ("[stack]", PAGE, 0)]
+)
+def test_a_resized_heap_or_stack_keeps_its_flags(
+    drivers: dict[str, Path], job: Job, tmp_path: Path, name: str, below: int, above: int
+) -> None:
+    known = dict(procfs.vm_flags(job.pid))
+    now = next(m for m in procfs.mappings(job.pid) if m.name == name)
+    flags = known.pop((now.start, now.end)).strip() + " dd"
+    known[now.start + below, now.end + above] = flags
+    os.close(write_table(tmp_path / "table", {job.pid: known}))
+    made = subprocess.check_output([drivers["vmflags"], str(job.pid), tmp_path / "table"], text=True)
+    assert flags_of(made)[f"{now.start:08x}-{now.end:08x}"] == flags
+
+
+def test_smaps_of_a_new_heap_need_no_walk(drivers: dict[str, Path], job: Job, tmp_path: Path) -> None:
+    known = dict(procfs.vm_flags(job.pid))
+    heap = next(m for m in procfs.mappings(job.pid) if m.name == "[heap]")
+    real = known.pop((heap.start, heap.end))
+    os.close(write_table(tmp_path / "table", {job.pid: known}))
+    made = subprocess.check_output([drivers["vmflags"], str(job.pid), tmp_path / "table"], text=True)
+    assert set(flags_of(made)[f"{heap.start:08x}-{heap.end:08x}"].split()) == set(real.split()) - {"sd"}
+
+
+def test_smaps_of_memory_that_was_unlocked_need_the_kernel(
+    drivers: dict[str, Path], job: Job, tmp_path: Path
+) -> None:
+    known = dict(procfs.vm_flags(job.pid))
+    known[job.at(0), job.at(8)] += " lo"
+    os.close(write_table(tmp_path / "table", {job.pid: known}))
+    command = [drivers["vmflags"], str(job.pid), tmp_path / "table"]
+    assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+
+
 def test_smaps_of_an_unknown_file_mapping_need_the_kernel(
     drivers: dict[str, Path], job: Job, tmp_path: Path
 ) -> None:

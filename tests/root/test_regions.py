@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import fcntl
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,6 +62,32 @@ def test_every_mapping_in_the_taken_and_the_restored_job(engine: Engine, built: 
     engine.stop("regions")
     engine.restore("latest:regions")
     assert_whole(engine.wait_lines("regions", 20))
+
+
+@pytest.mark.parametrize(("how", "walks"), [("grows", 0), ("shrinks", 0), ("locked", 1)])
+def test_a_heap_and_stacks_that_move_keep_their_flags(
+    engine: Engine, built: dict[str, Path], how: str, walks: int
+) -> None:
+    """Only new locked memory needs the real smaps, since the shadow can't tell that it is locked."""
+
+    def kinds() -> set[tuple[str, frozenset[str]]]:
+        pid = engine.root("moving")
+        os.kill(pid, signal.SIGSTOP)
+        eventually("it has stopped", lambda: "T (stopped)" in Path(f"/proc/{pid}/status").read_text())
+        flags = procfs.vm_flags(pid)
+        return {
+            (m.name, frozenset(flags[m.start, m.end].split()) & {"gd", "dd", "lo"})
+            for m in procfs.mappings(pid)
+            if m.name in ("", "[heap]", "[stack]")
+        }
+
+    engine.job("moving", [built["moving_mappings"], how])
+    engine.wait_lines("moving", 3)
+    assert engine.take("moving")["criu"]["smaps_real"] == walks
+    before = kinds()
+    engine.stop("moving")
+    engine.restore("latest:moving")
+    assert kinds() == before
 
 
 @pytest.mark.every_criu("criu4.2", "criu4.2-oldkernel")
