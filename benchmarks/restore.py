@@ -1,5 +1,7 @@
 """From the command to the job's first step, out of the repository, against plain criu out of a
-tmpfs; and the time for pages, against their limit: decoding them and filling as many new pages, alone."""
+tmpfs; and the time for pages, against their limit: decoding them and filling as many new pages, alone.
+
+The command restores the job itself, as on one machine, or through the agent of a lab's only node."""
 
 from __future__ import annotations
 
@@ -7,8 +9,9 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -17,6 +20,8 @@ from typing import Any
 from benchmarks.new_memory import fill, new_memory
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, against, at_most, options_of
+from cw_snapshot.lab import labs, namespaces
+from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.read.bytes_streams import PlainSink
@@ -34,16 +39,19 @@ class Job:
     width: int
     """Of its layers; the memory of a rank grows with the square."""
     goal: float | None = None
+    agent_goal: float | None = None
+    """The goal through an agent. A job without one is not measured that way."""
 
 
 JOBS = (
-    Job("large", 2, 4096, 1.0),
+    Job("large", 2, 4096, 1.0, 1.15),
     Job("1rank", 1, 4096),
-    Job("small", 2, 512),
+    Job("small", 2, 512, agent_goal=1.7),
 )
 """Memory that is mostly tensors (1 GiB a rank), the same in one rank, and a job that is mostly
 libraries and forked loader workers, which plain criu leaves shared."""
 
+WAYS = ("command", "agent")
 PEER = "criu restore from images on tmpfs"
 LIMIT = "decoding and filling alone"
 PAGES_GOAL = 1.2
@@ -82,18 +90,35 @@ def first_step(out: Path, work: Callable[[], object]) -> float:
     return time.monotonic() - begin
 
 
-def measure(e: Engine, rounds: int, job: Job) -> list[Sample]:
+@contextmanager
+def one_node() -> Iterator[Lab]:
+    name = f"bench-{os.getpid()}"
+    try:
+        yield labs.up(name, 1, 1)[0]
+    finally:
+        labs.down(name)
+
+
+def measure(e: Engine, rounds: int, job: Job, lab: Lab | None) -> list[Sample]:
     """Seconds of ours and of the peer, for each round.
 
     Both restore the same snapshot, the peer as it was exported, so the same rest of a step is before both.
+
+    :param lab: restore through the agent of its node. The peer runs there too, for the job's addresses.
     """
     out = e.folder / "out"
+    where, enter, stop = [], [], partial(e.stop, "ddp")
+    if lab:
+        e.environment["CW_SNAPSHOT_CLUSTER"] = str(lab.cluster_file)
+        (node,) = lab.plan.members
+        where, enter = ["--nodes", node.name], namespaces.command_prefix(node.namespace)
+        stop = partial(e.ok, "stop", "ddp", "--grace", "0s")
     command = [sys.executable, "-u", Path("examples/train_ddp.py").absolute(), "--out", out]
     words = [*command, "--steps", "1000000", "--width", str(job.width), "--times"]
-    e.job("ddp", words, "--nproc-per-node", str(job.ranks))
+    e.job("ddp", words, "--nproc-per-node", str(job.ranks), *where)
     eventually("it trains", lambda: len(losses(out).get(0, [])) > 3)
-    e.take("ddp")
-    e.stop("ddp")
+    e.ok("take", "ddp", "--max-pause", "60s")
+    stop()
     exported = e.ok("repo", "export", "latest:ddp", e.folder / "plain", "--json").json["folders"]
     (images,) = exported.values()
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CRIU": shlex.join(find_criu().command())}
@@ -101,17 +126,17 @@ def measure(e: Engine, rounds: int, job: Job) -> list[Sample]:
 
     def ours(sample: Sample) -> None:
         begin = time.monotonic()
-        phases = e.restore("latest:ddp", "--threads", str(THREADS))["phase_durations"]
+        phases = e.restore("latest:ddp", "--threads", str(THREADS), *where)["phase_durations"]
         sample |= {"command": time.monotonic() - begin, "phases": phases}
         sample["pages"] = phases["fetch"] + phases["pages"]
         sample["rest"] = sample["command"] - sample["pages"]
 
-    samples: list[Sample] = [{"job": job.name} for _ in range(rounds)]
+    samples: list[Sample] = [{"job": job.name, "agent": bool(lab)} for _ in range(rounds)]
     for sample in samples:
         sample["first_step"] = first_step(out, partial(ours, sample))
-        e.stop("ddp")
+        stop()
         sample |= limit(Repository.open(e.repository))
-        sample["peer"] = first_step(out, lambda: e.other_process([script], env=environment))
+        sample["peer"] = first_step(out, lambda: e.other_process([*enter, script], env=environment))
         e.end_others()
     return samples
 
@@ -120,6 +145,10 @@ def rows_of(job: Job, samples: list[Sample]) -> list[Row]:
     of = {key: [sample[key] for sample in samples] for key in samples[0]}
     end = "" if job is JOBS[0] else f"_{job.name}"
     phases = ", ".join(f"{name} {median(p[name] for p in of['phases']):.2f}" for name in of["phases"][0])
+    if samples[0]["agent"]:
+        name = f"agent_restore_to_first_step{end}"
+        row = against(name, of["first_step"], of["peer"], unit="s", peer=PEER, most=job.agent_goal)
+        return [replace(row, notes=f"command {median(of['command']):.2f}: {phases}")]
     both = round(PAGES_GOAL * median(of["limit"]) + REST_SECONDS, 2)
     return [
         against(
@@ -137,13 +166,18 @@ def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--job", action="append", choices=names, help="only this job; may be repeated")
     parser.add_argument("--rounds", type=int, help="restores of each job (3)")
+    parser.add_argument("--only", choices=WAYS, help="only restores by the command itself, or by an agent")
     options = parser.parse_args()
+    rounds = options.rounds or (1 if options.quick else 3)
     report = Report("restore")
     for job in (job for job in JOBS if job.name in (options.job or (names[:1] if options.quick else names))):
-        with engine() as e:
-            samples = measure(e, options.rounds or (1 if options.quick else 3), job)
-        report.samples += samples
-        report.rows += rows_of(job, samples)
+        for way in [options.only] if options.only else WAYS:
+            if way == "agent" and job.agent_goal is None:
+                continue
+            with engine() as e, one_node() if way == "agent" else nullcontext() as lab:
+                samples = measure(e, rounds, job, lab)
+            report.samples += samples
+            report.rows += rows_of(job, samples)
     return report.finish(options.json)
 
 
