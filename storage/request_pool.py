@@ -1,0 +1,109 @@
+"""Timing real requests for a `RequestWindow`, and threads that send as many as the window allows."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+from cw_snapshot.storage.request_window import RequestWindow
+
+
+class _ThreadsRequest(threading.local):
+    retried = False
+
+
+_current = _ThreadsRequest()
+
+
+def note_retry() -> None:
+    """Note that the store has refused or dropped the calling thread's request. A backend calls this before
+    it tries again.
+    """
+    _current.retried = True
+
+
+class TimedWindow(RequestWindow):
+    """A `RequestWindow` that times requests by the machine's clock. `request` is thread-safe."""
+
+    def __init__(self, most: int, first: int = 0) -> None:
+        super().__init__(most, first)
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def request(self, nbytes: int) -> Iterator[None]:
+        """Time the block as one request that carries `nbytes`."""
+        _current.retried = False
+        with self._lock:
+            begun = self.begin(time.monotonic())
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.end(begun, nbytes, time.monotonic(), retried=_current.retried)
+
+
+class RequestPool:
+    """Runs functions in the order of their arrival, as many at once as `window` allows. A thread exists only
+    while it has work. Thread-safe.
+
+    :param worker_init: called first in each thread. An error of it fails the thread's first function.
+    """
+
+    def __init__(self, window: RequestWindow, name: str, worker_init: Callable[[], None] | None) -> None:
+        self._window = window
+        self._name = name
+        self._worker_init = worker_init
+        self._waiting: deque[tuple[Callable[[], None], Future[None]]] = deque()
+        self._running = 0
+        self._ended = threading.Condition()
+
+    def submit(self, work: Callable[[], None]) -> Future[None]:
+        """Queue `work`.
+
+        :raises RuntimeError: there is no thread, and none can be started.
+        """
+        future: Future[None] = Future()
+        with self._ended:
+            self._waiting.append((work, future))
+            self._start_threads()
+        return future
+
+    def join(self) -> None:
+        """Wait until all functions have returned."""
+        with self._ended:
+            self._ended.wait_for(lambda: not self._running)
+
+    def _start_threads(self) -> None:
+        while self._waiting and self._running < self._window.size:
+            try:
+                threading.Thread(target=self._run, args=self._waiting[0], name=self._name).start()
+            except RuntimeError:  # a limit on tasks: the threads that exist do the work
+                if not self._running:
+                    raise
+                return
+            self._waiting.popleft()
+            self._running += 1
+
+    def _run(self, work: Callable[[], None], future: Future[None]) -> None:
+        prepare = self._worker_init
+        while True:
+            try:
+                if prepare is not None:
+                    prepare()
+                    prepare = None
+                work()
+            except BaseException as error:  # a thread has nobody to raise it to
+                future.set_exception(error)
+            else:
+                future.set_result(None)
+            with self._ended:
+                if not self._waiting or self._running > self._window.size:
+                    self._running -= 1
+                    self._ended.notify_all()
+                    return
+                work, future = self._waiting.popleft()
+                self._start_threads()

@@ -1,0 +1,179 @@
+"""Deciding how many requests to the store are in flight, from how long the finished ones took. Pure.
+
+While the link and the server have room, one more request is as fast as the others. Once they are full, the
+requests slow each other down. So the number that helps is the total rate divided by the best rate that a
+request has had. A server that refuses requests says so itself.
+
+The total rate alone would not do: on a link that page workers or nodes share, each of them would gain by
+sending more, at the cost of the others.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+LEAST_REQUESTS = 2
+"""With fewer, the link would be idle between two requests."""
+_LEAST_SAMPLES = 4
+_FULL = 0.75
+"""The share of their best speed at which requests are held. A third more are then in flight than fill the
+link, which covers the delay between requests and errors of measurement.
+"""
+_FREE = 0.9
+"""From this share of their best speed on, requests count as unhindered, and their number grows the most."""
+_CHANGED = 1.4
+"""The factor by which two rounds' numbers of requests must differ for a comparison to mean something."""
+_NOISE = 1.15
+"""Speeds and rates within this factor count as equal."""
+_THROTTLED = 0.05
+"""The share of retried requests from which a server counts as throttling. S3 fails a few at any load."""
+_GROWTH, _CAUTIOUS_GROWTH = 2.0, 1.1
+"""The most by which a round multiplies the number: at first, and once the server has throttled."""
+_SLOW_SECONDS = 10
+"""If the first requests take this long, fewer are tried before more. The largest pack takes S3 about 3 s."""
+
+
+class BegunRequest(NamedTuple):
+    """What `RequestWindow.end` must know of a request's start."""
+
+    time: float
+    request_seconds: float
+
+
+@dataclass
+class _Round:
+    """Sums over about as many finished requests as were in flight at once."""
+
+    requests: int = 0
+    retried: int = 0
+    nbytes: int = 0
+    seconds: float = 0
+    shared_seconds: float = 0
+    """Each request's seconds, times the mean number that were in flight meanwhile."""
+
+    @property
+    def speed(self) -> float:
+        """Bytes a second of one request."""
+        return self.nbytes / self.seconds
+
+    @property
+    def in_flight(self) -> float:
+        return self.shared_seconds / self.seconds
+
+    @property
+    def rate(self) -> float:
+        """Bytes a second of all requests."""
+        return self.speed * self.in_flight
+
+
+class RequestWindow:
+    """The number of requests that one process may have in flight. Times are seconds of any steady clock. Not
+    thread-safe.
+
+    :param most: the number is never higher.
+    :param first: the number until something is measured. With 0 it is always `most`.
+    """
+
+    def __init__(self, most: int, first: int = 0) -> None:
+        self.size = self._first = min(first or most, most)
+        self._most = most
+        self._follows = first > 0
+        self._in_flight = 0
+        self._now = 0.0
+        self._request_seconds = 0.0
+        """The integral of the number in flight over time."""
+        self._longest = 0
+        self._round = _Round()
+        self._best_speed = 0.0
+        self._recent_speed = 0.0
+        """The best speed since our own requests were last seen not to be what slows them."""
+        self._steady: _Round | None = None
+        """The first of the latest rounds that all had the same speed."""
+        self._fewest: _Round | None = None
+        """The round with the fewest requests, until it is known that those did not fill the link."""
+        self._descending = False
+        self._growth = _GROWTH
+
+    def begin(self, now: float) -> BegunRequest:
+        """Note that a request starts."""
+        self._advance(now)
+        self._in_flight += 1
+        return BegunRequest(now, self._request_seconds)
+
+    def end(self, request: BegunRequest, nbytes: int, now: float, *, retried: bool = False) -> None:
+        """Note that a request has carried `nbytes`, and adjust `size`."""
+        self._advance(now)
+        self._in_flight -= 1
+        self._longest = max(self._longest, nbytes)
+        # A short request is slow because of its delay, however free the link is.
+        comparable = 2 * nbytes > self._longest and now > request.time
+        if not (self._follows and comparable):
+            return
+        sums = self._round
+        sums.requests += 1
+        sums.retried += retried
+        sums.nbytes += nbytes
+        sums.seconds += now - request.time
+        sums.shared_seconds += self._request_seconds - request.request_seconds
+        if sums.requests >= max(_LEAST_SAMPLES, round(sums.in_flight)):
+            self._round = _Round()
+            self.size = min(self._most, max(LEAST_REQUESTS, round(self._next_size(sums))))
+
+    def _advance(self, now: float) -> None:
+        self._request_seconds += self._in_flight * (now - self._now)
+        self._now = now
+
+    def _next_size(self, latest: _Round) -> float:
+        self._look_for_fewer(latest)
+        self._update_speeds(latest)
+        if latest.retried > max(1, _THROTTLED * latest.requests):
+            self._growth = _CAUTIOUS_GROWTH
+            return min(self.size, latest.in_flight * max(0.5, 1 - latest.retried / latest.requests))
+        if self._fewest and self._descending:
+            return self._fewest.in_flight / 2
+        # Requests may have become slower for good, as after packs from a cache. But a link that others fill
+        # looks the same, and processes that all believed it would outbid each other without end. So the
+        # recent speed justifies no more than the first number.
+        hopeful = min(self._first, self._size_for(latest, self._recent_speed))
+        return max(hopeful, self._size_for(latest, self._best_speed))
+
+    def _size_for(self, latest: _Round, unhindered_speed: float) -> float:
+        share = latest.speed / unhindered_speed
+        if share > _FULL:
+            growth = min(self._growth, 1 + (share - _FULL) / (_FREE - _FULL))
+            # From the number that was used, so that the window stays near what the caller can keep busy.
+            return max(self.size, latest.in_flight * growth, latest.in_flight + 1)
+        # The one more evens out the windows of processes that share a link.
+        return latest.in_flight * max(0.5, share / _FULL) + 1
+
+    def _look_for_fewer(self, latest: _Round) -> None:
+        """Find out whether even the first requests filled the link, so that their speed was not the best
+        possible. If so, halve their number until the rate falls.
+        """
+        if self._steady is None:
+            self._fewest = latest
+            self._descending = latest.seconds > _SLOW_SECONDS * latest.requests
+        elif self._fewest and _differ(latest.in_flight, self._fewest.in_flight, _CHANGED):
+            few, many = sorted((latest, self._fewest), key=lambda one: one.in_flight)
+            self._fewest = None if many.rate > _NOISE * few.rate else few
+            self._descending = True
+        if self._fewest and self._fewest.in_flight < _CHANGED * LEAST_REQUESTS:
+            self._fewest = None
+
+    def _update_speeds(self, latest: _Round) -> None:
+        """Keep the best speeds. The recent one is outdated if the number of requests has changed and their
+        speed has not, or if there are no fewer to try.
+        """
+        outdated = round(latest.in_flight) <= LEAST_REQUESTS
+        if self._steady is None or _differ(latest.speed, self._steady.speed, _NOISE):
+            self._steady = latest
+        elif _differ(latest.in_flight, self._steady.in_flight, _CHANGED):
+            self._steady = latest
+            outdated = True
+        self._recent_speed = latest.speed if outdated else max(self._recent_speed, latest.speed)
+        self._best_speed = max(self._best_speed, latest.speed)
+
+
+def _differ(one: float, other: float, factor: float) -> bool:
+    return max(one, other) > factor * min(one, other)
