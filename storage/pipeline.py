@@ -8,6 +8,7 @@ So no thread outlives the work, and the first error is the one that is reported.
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -15,9 +16,13 @@ from typing import Generic, TypeVar
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.request_window import RequestWindow
 
 T = TypeVar("T")
 U = TypeVar("U")
+
+_REMOTE_SECONDS = 0.1
+"""A fetch that takes longer has waited for a network, and not for a processor or a local disk."""
 
 
 class PipelineMonitor:
@@ -116,22 +121,20 @@ class WorkQueue(Generic[T]):
         """One for each waiting reader. The last to come is woken first: its memory is still in the CPU's
         cache, and threads that are not needed never touch theirs.
         """
+        self.awaited_items = 0
+        """How many items a reader was already waiting for when they were put."""
 
     def put(self, item: T) -> None:
         with self._monitor.changed:
             self._items.append(item)
             if self._idle:
+                self.awaited_items += 1
                 self._idle.pop().notify()
 
     @property
     def empty(self) -> bool:
         """Whether the queue holds no item now."""
         return not self._items
-
-    @property
-    def awaited(self) -> bool:
-        """Whether a reader is waiting for an item now."""
-        return bool(self._idle)
 
     def close(self) -> None:
         """Accept no more items: readers finish when the queue is empty."""
@@ -312,7 +315,7 @@ def run_with_prefetch(
     name: str,
     fetchers: int,
     threads: int,
-    most_fetchers: int = 0,
+    window: RequestWindow | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
     """Process `items` in two stages: `fetchers` threads call `fetch` on each item, in order, and `threads`
@@ -321,56 +324,102 @@ def run_with_prefetch(
     Waiting for the store and computing thus overlap. To bound memory, there are never more fetched results
     than threads in both stages together.
 
-    :param most_fetchers: up to this number, one more fetcher starts whenever a result had to be waited for.
+    :param window: the most fetches at once; `fetch` keeps it up to date. Up to that number, more fetchers
+        start whenever results had to be waited for.
     """
-    wanted = WorkQueue(monitor, items)
-    wanted.close()
-    fetched: WorkQueue[U] = WorkQueue(monitor)
-    pools: list[WorkerPool[T]] = []
-    room = BufferPool(monitor, object, fetchers + threads)
-    left = len(items)
-
-    def start_fetchers(count: int) -> None:
-        named = f"{name}-fetch"
-        pools.append(
-            WorkerPool(monitor, wanted, lambda: bring, name=named, threads=count, worker_init=worker_init)
-        )
-
-    def bring(item: T) -> None:
-        nonlocal left, fetchers
-        room.take()
-        result = fetch(item)
-        with monitor.changed:
-            if fetchers < most_fetchers and fetched.awaited and not wanted.empty:
-                fetchers += 1
-                room.resize(fetchers + threads)
-                start_fetchers(1)
-            fetched.put(result)
-            left -= 1
-            if not left:
-                fetched.close()
+    if not items:
+        return
+    stage = _FetchStage(monitor, items, fetch, window or RequestWindow(fetchers), threads, name, worker_init)
 
     def working() -> Callable[[U], None]:
         work = worker()
 
         def work_off(result: U) -> None:
             work(result)
-            room.give(None)
+            stage.room.give(None)
 
         return work_off
 
-    if not left:
-        return
-    workers = WorkerPool(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
+    workers = WorkerPool(monitor, stage.fetched, working, name=name, threads=threads, worker_init=worker_init)
     try:
         with monitor.reporting():
-            start_fetchers(min(fetchers, left))
+            stage.add_fetchers(fetchers)
             workers.join()
             monitor.check()
     finally:
         workers.join()
-        for pool in pools:  # a fetcher adds a pool only before it ends
-            pool.join()
+        stage.join()
+
+
+class _FetchStage(Generic[T, U]):
+    """The fetching threads of `run_with_prefetch`."""
+
+    def __init__(
+        self,
+        monitor: PipelineMonitor,
+        items: Sequence[T],
+        fetch: Callable[[T], U],
+        window: RequestWindow,
+        workers: int,
+        name: str,
+        worker_init: Callable[[], None] | None,
+    ) -> None:
+        self._monitor = monitor
+        self._fetch = fetch
+        self._window = window
+        self._workers = workers
+        self._name = f"{name}-fetch"
+        self._worker_init = worker_init
+        self._wanted = WorkQueue(monitor, items)
+        self._wanted.close()
+        self._left = len(items)
+        self._pools: list[WorkerPool[T]] = []
+        self._fetchers = 0
+        self._in_flight = BufferPool(monitor, object, 0)
+        self.fetched: WorkQueue[U] = WorkQueue(monitor)
+        self.room = BufferPool(monitor, object, 0)
+        """Has a place for each result that may exist. A worker gives it back."""
+
+    def add_fetchers(self, count: int) -> None:
+        """Start up to `count` more threads, as far as the window and the items left have use for them."""
+        with self._monitor.changed:
+            count = max(0, min(count, min(self._window.size, self._left) - self._fetchers))
+            self._fetchers += count
+            self._in_flight.resize(self._window.size)
+            self.room.resize(min(self._fetchers, self._window.size) + self._workers)
+            if count:
+                pool = WorkerPool(
+                    self._monitor,
+                    self._wanted,
+                    lambda: self._bring,
+                    name=self._name,
+                    threads=count,
+                    worker_init=self._worker_init,
+                )
+                self._pools.append(pool)
+
+    def join(self) -> None:
+        """Wait for the threads, and drop them: they refer to this object, and such a cycle would keep the
+        caller's buffers until the next garbage collection.
+        """
+        while self._pools:  # a fetcher adds a pool only before it ends
+            self._pools.pop().join()
+
+    def _bring(self, item: T) -> None:
+        self.room.take()
+        self._in_flight.take()
+        begun, awaited = time.monotonic(), self.fetched.awaited_items
+        result = self._fetch(item)
+        with self._monitor.changed:
+            self.fetched.put(result)
+            self._left -= 1
+            if not self._left:
+                self.fetched.close()
+            more = 0
+            if self.fetched.awaited_items > awaited and not self._wanted.empty:
+                more = self._window.size if time.monotonic() - begun > _REMOTE_SECONDS else 1
+            self.add_fetchers(more)
+            self._in_flight.give(None)
 
 
 def _summary(error: BaseException) -> str:

@@ -59,6 +59,7 @@ class RequestPool:
         self._worker_init = worker_init
         self._waiting: deque[tuple[Callable[[], None], Future[None]]] = deque()
         self._running = 0
+        self._threads: list[threading.Thread] = []
         self._ended = threading.Condition()
 
     def submit(self, work: Callable[[], None]) -> Future[None]:
@@ -73,20 +74,24 @@ class RequestPool:
         return future
 
     def join(self) -> None:
-        """Wait until all functions have returned."""
+        """Wait until all functions have returned, and the threads have ended."""
         with self._ended:
             self._ended.wait_for(lambda: not self._running)
+        for thread in self._threads:
+            thread.join()
 
     def _start_threads(self) -> None:
         while self._waiting and self._running < self._window.size:
+            thread = threading.Thread(target=self._run, args=self._waiting[0], name=self._name)
             try:
-                threading.Thread(target=self._run, args=self._waiting[0], name=self._name).start()
+                thread.start()
             except RuntimeError:  # a limit on tasks: the threads that exist do the work
                 if not self._running:
                     raise
                 return
             self._waiting.popleft()
             self._running += 1
+            self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
 
     def _run(self, work: Callable[[], None], future: Future[None]) -> None:
         prepare = self._worker_init

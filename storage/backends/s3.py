@@ -59,6 +59,7 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
 )
 from cw_snapshot.storage.pages import Bytes
+from cw_snapshot.storage.request_pool import note_retry
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
@@ -394,6 +395,7 @@ class S3Backend(Backend):
             raise
 
     def _sleep(self, seconds: float) -> None:
+        note_retry()
         end = time.monotonic() + seconds
         while not self._stopped() and (left := end - time.monotonic()) > 0:
             time.sleep(min(left, _CANCEL_POLL.total_seconds()))

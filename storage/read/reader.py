@@ -54,6 +54,7 @@ from cw_snapshot.storage.read.read_plan import (
     plan_reads,
     wanted_chunks,
 )
+from cw_snapshot.storage.request_pool import TimedWindow
 
 MAX_FILE_SIZE = 256 << 20
 """Largest file that `read_file` returns, in bytes."""
@@ -196,6 +197,7 @@ class TreeReader:
         limits: ReadLimits | None = None,
         prefetcher: Prefetcher | None = None,
         downloads: int = 0,
+        first_downloads: int = 0,
         memory: int = 0,
     ) -> None:
         """Write all pages of each stored file or process memory (stream) that is named in `sinks` to the
@@ -210,6 +212,7 @@ class TreeReader:
             read.
         :param downloads: while the store is the bottleneck, up to this many threads read ahead, provided that
             all reads fit into `memory` bytes.
+        :param first_downloads: unless 0, the downloads follow the link from this number on (`RequestWindow`).
         :param progress: called by one thread at a time, with ascending numbers.
         :raises StreamMissingError: there is no stream of that name.
         :raises IntegrityError: what is stored can't be trusted.
@@ -243,6 +246,10 @@ class TreeReader:
 
         longest = max((read.length for read in reads), default=0)
         rooms: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
+        fetchers = max(threads, _MIN_FETCHERS)
+        window = TimedWindow(
+            max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
+        )
 
         def fetch(read: PackRead) -> _Fetched:
             if read in decoded:
@@ -251,7 +258,8 @@ class TreeReader:
                 room = rooms.pop()
             except IndexError:
                 room = page_buffer(longest)
-            return read, read_stored(backend, index, read, room), room
+            with window.request(read.length):
+                return read, read_stored(backend, index, read, room), room
 
         def worker() -> Callable[[_Fetched], None]:
             fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
@@ -262,7 +270,8 @@ class TreeReader:
                     delivery.write(read.rows, decoded.pop(read))
                 else:
                     fetcher.deliver(read, stored, delivery)
-                    rooms.append(room)
+                    if len(rooms) < window.size + threads:  # the window may have shrunk
+                        rooms.append(room)
                 meter.add(delivery.bytes_of(read.rows))
 
             return work
@@ -273,8 +282,8 @@ class TreeReader:
             fetch,
             worker,
             name="cw-pour",
-            fetchers=max(threads, _MIN_FETCHERS),
-            most_fetchers=min(downloads, memory // max(longest, 1) - threads),
+            fetchers=fetchers,
+            window=window,
             threads=threads,
             worker_init=worker_init,
         )

@@ -6,6 +6,7 @@ once the pack is durable. If no buffer is free and no upload is pending, the ful
 early. So having more lanes than buffers makes smaller packs, never a deadlock.
 
 Uploader threads and buffers are created only while all others are in use, so a fast store needs few of both.
+A `RequestWindow` decides how many packs are uploaded at once.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
@@ -21,12 +22,15 @@ from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import Frames, PackBuilder
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
+from cw_snapshot.storage.request_pool import RequestPool, TimedWindow
 from cw_snapshot.storage.write.batches import Buffer
 
 _SLOW_UPLOAD_SECONDS = 1.0
 """An upload that takes longer shows that the link to the store is saturated. On a free link, a pack of 32 MiB
 takes 0.4 s to reach S3.
 """
+_READY_SHARE = 0.25
+"""Full packs that may wait for each upload in flight, so that the next begins when one ends."""
 
 
 class _OpenPack:
@@ -61,12 +65,17 @@ class PackUploader:
         target: int,
         max_entries: int,
         uploaders: int,
+        first_uploaders: int = 0,
+        backlog: int | None = None,
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
         restorable: bool = True,
     ) -> None:
         """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
+        :param first_uploaders: unless 0, the uploads follow the link from this number on.
+        :param backlog: the bytes of buffers that full packs may hold on any link. More are used only for the
+            uploads in flight. With None, full packs may hold all buffers.
         :param on_stored: called by the uploader threads with each pack that is durable.
         :param restorable: this process may be part of a job that is taken and restored, as a training's save
             or a prune in a job's script is. Only a take's own processes can rule that out.
@@ -82,8 +91,10 @@ class PackUploader:
         self._stored: list[IndexedPack] = []
         self._pending: dict[_OpenPack, float] = {}
         """When each pack that is not durable yet was closed, oldest first."""
-        self._uploaders = uploaders
-        self._threads = ThreadPoolExecutor(uploaders, "cw-upload", self._run, (worker_init,))
+        self._pending_bytes = 0
+        self._backlog = backlog
+        self._window = TimedWindow(uploaders, first_uploaders)
+        self._threads = RequestPool(self._window, "cw-upload", worker_init)
 
     def append(self, lane: str, frames: Frames, placed: Callable[[], None] = lambda: None) -> None:
         """Put the compressed chunks `frames`, in order, into the packs of `lane`, a group of data that is
@@ -119,8 +130,8 @@ class PackUploader:
         """
         with self._monitor.changed:
             return len(self._pending) > 1 and (
-                len(self._pending) > self._uploaders
-                or not self._buffers.available
+                len(self._pending) > self._window.size
+                or not self._may_open()
                 or time.monotonic() - next(iter(self._pending.values())) > _SLOW_UPLOAD_SECONDS
             )
 
@@ -135,23 +146,31 @@ class PackUploader:
 
     def join(self) -> None:
         """Wait for the threads that upload packs to exit. Call it after `finish`, or after a failure."""
-        self._threads.shutdown()
+        self._threads.join()
 
     def _pack_of(self, lane: str) -> _OpenPack:
         """Return the pack that is being filled for `lane` (a group of data that is stored together), starting
         one if needed. The caller holds the lock, which is released while waiting for a buffer.
         """
         while lane not in self._open:
-            if self._buffers.available:
+            if self._may_open():
                 buffer, filled = self._buffers.take(), self._monitor.condition()
                 self._open[lane] = _OpenPack(buffer, self._cipher, self._target, self._max_entries, filled)
             elif self._no_upload_pending():
                 self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
             else:
                 self._monitor.wait(
-                    lambda: lane in self._open or self._buffers.available or self._no_upload_pending()
+                    lambda: lane in self._open or self._may_open() or self._no_upload_pending()
                 )
         return self._open[lane]
+
+    def _may_open(self) -> bool:
+        """Return whether there is a buffer for another pack, and the backlog or the link has use for it."""
+        return self._buffers.available and (
+            self._backlog is None
+            or self._pending_bytes < self._backlog
+            or len(self._pending) <= self._window.size * (1 + _READY_SHARE)
+        )
 
     def _no_upload_pending(self) -> bool:
         return self._buffers.taken == len(self._open)
@@ -159,13 +178,11 @@ class PackUploader:
     def _close_pack(self, lane: str) -> None:
         pack = self._open.pop(lane)
         self._pending[pack] = time.monotonic()
-        self._threads.submit(self._run, lambda: self._upload(pack))
+        self._pending_bytes += len(pack.buffer)
+        self._threads.submit(lambda: self._upload(pack)).add_done_callback(self._note_failure)
 
-    def _run(self, work: Callable[[], None] | None) -> None:
-        try:
-            if work is not None:
-                work()
-        except BaseException as error:  # a thread has nobody to raise it to
+    def _note_failure(self, upload: Future[None]) -> None:
+        if error := upload.exception():
             self._monitor.fail(error)
 
     def _upload(self, pack: _OpenPack) -> None:
@@ -176,12 +193,14 @@ class PackUploader:
             # nonce. So the salt that is stored is chosen only when the content is settled.
             pack.builder.rekey(self._cipher.for_new_pack())
         digest, data = pack.builder.finish()
-        self._backend.put(pack_name(digest), data)
+        with self._window.request(len(data)):
+            self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
         stored = IndexedPack(digest, len(data), footer.entries, footer.salt)
         with self._monitor.changed:
             self._stored.append(stored)
             del self._pending[pack]
+            self._pending_bytes -= len(pack.buffer)
             self._buffers.give(pack.buffer)
             self._monitor.changed.notify_all()  # at most one thread for each stream waits for a pack
         self._on_stored(stored)

@@ -61,7 +61,11 @@ class WriterSizes:
     pack_entries: int = 8192
     """A pack is closed at this many chunks, however small they are."""
     uploaders: int = 2
-    """The number of threads that upload full packs."""
+    """The most threads that upload full packs."""
+    first_uploaders: int = 0
+    """Unless 0, the uploads follow the link from this number on (`RequestWindow`)."""
+    backlog: int | None = None
+    """The bytes that full packs may hold beyond what their uploads need; None for all of the budget."""
 
 
 @dataclass(frozen=True)
@@ -195,6 +199,8 @@ class StreamWriter:
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
             uploaders=sizes.uploaders,
+            first_uploaders=sizes.first_uploaders,
+            backlog=sizes.backlog,
             on_stored=on_stored,
             worker_init=worker_init,
             restorable=restorable,

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import ssl
 import struct
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -22,10 +25,12 @@ from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
 from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.pipeline import WorkQueue
 from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
 from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.request_pool import TimedWindow
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.writer import TreeWriter
 from tests.support.s3.memory_store import MemoryStore, Request, memory_store
@@ -180,8 +185,43 @@ def test_a_restore_from_a_slow_store_has_as_many_downloads_as_its_memory_allows(
         reader, sink = TreeReader(repository, writer.finish({})), BytesSink(len(data))
     reader.locate()
     flying, most, enough, server.send_body = set[Request](), list[int](), threading.Event(), slowly
-    with patch.object(WorkQueue, "awaited", True):  # as it would be on a machine with idle CPUs
+    ever = count()
+    awaited = property(lambda _: next(ever), lambda *_: None)  # as on a machine with idle CPUs
+    with patch.object(WorkQueue, "awaited_items", awaited, create=True):
         reader.restore_pages(
             {"file": sink}, threads=1, limits=ReadLimits(32 << 10), downloads=32, memory=memory
         )
     assert sink.value() == data and max(most) == at_once
+
+
+def test_a_restores_buffers_are_freed_without_a_garbage_collection(server: MemoryStore) -> None:
+    def noted(nbytes: int) -> object:
+        buffer = page_buffer(nbytes)
+        buffers.append(weakref.ref(buffer.base))
+        return buffer
+
+    repository, data, buffers = Repository.init(open_s3(server.url)), DATA[: 4 << 20], []
+    with TreeWriter(repository, LocalBroker(ChunkIndex(())), threads=1, memory=256 << 20) as writer:
+        writer.add_stream("file", BytesSource(data), "files", len(data))
+        reader = TreeReader(repository, writer.finish({}))
+    gc.disable()
+    try:
+        with patch("cw_snapshot.storage.read.reader.page_buffer", noted):
+            assert reader.read_file("file") == data
+        assert buffers and all(buffer() is None for buffer in buffers)
+    finally:
+        gc.enable()
+
+
+def test_the_window_learns_that_the_server_has_refused_a_request(server: MemoryStore) -> None:
+    def refuse_once(request: Request) -> None:
+        monkeypatch.undo()
+        request.send_error(503)
+
+    store, window = open_s3(server.url), TimedWindow(8, 8)
+    with pytest.MonkeyPatch.context() as monkeypatch, patch.object(window, "end") as end:
+        monkeypatch.setattr(Request, "do_HEAD", refuse_once)
+        for _ in range(2):
+            with window.request(1):
+                store.head("a")
+    assert [call.kwargs["retried"] for call in end.call_args_list] == [True, False]

@@ -3,6 +3,7 @@ from __future__ import annotations
 import threading
 import time
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -17,6 +18,7 @@ from cw_snapshot.storage.pipeline import (
     run_with_prefetch,
     run_workers,
 )
+from cw_snapshot.storage.request_window import RequestWindow
 from tests.support.engine import eventually
 
 
@@ -220,26 +222,45 @@ def test_more_fetchers_start_only_while_the_workers_wait(
 ) -> None:
     fetchers: set[threading.Thread] = set()
     done: list[int] = []
-    monkeypatch.setattr(WorkQueue, "awaited", slow == "fetch")
+    awaited = count(step=slow == "fetch")
+    monkeypatch.setattr(WorkQueue, "awaited_items", property(lambda _: next(awaited), lambda *_: None), False)
 
     def begin() -> None:
         if "fetch" in threading.current_thread().name:
             fetchers.add(threading.current_thread())
 
-    options = {"name": "t", "fetchers": 2, "threads": 2, "most_fetchers": 40, "worker_init": begin}
+    options = {"name": "t", "fetchers": 2, "threads": 2, "window": RequestWindow(40), "worker_init": begin}
     run_with_prefetch(PipelineMonitor(), range(200), int, lambda: done.append, **options)
     assert sorted(done) == list(range(200)) and len(fetchers) == most
     assert not any(thread.is_alive() for thread in fetchers)
 
 
-def test_a_queue_knows_whether_a_reader_waits() -> None:
+def test_a_queue_counts_the_items_that_a_reader_waited_for() -> None:
     queue: WorkQueue[int] = WorkQueue(PipelineMonitor())
-    assert not queue.awaited
-    reader = threading.Thread(target=queue.get, daemon=True)
-    reader.start()
-    eventually("it waits", lambda: queue.awaited)
+    threading.Thread(target=queue.get, daemon=True).start()
+    eventually("it waits", lambda: queue._idle)
     queue.put(1)
-    assert not queue.awaited
+    queue.put(2)
+    assert queue.awaited_items == 1
+
+
+def test_fetchers_pause_when_the_window_shrinks() -> None:
+    window, together, flying, most = RequestWindow(8), threading.Barrier(8), set(), []
+
+    def fetch(item: int) -> int:
+        if item < 8:
+            together.wait(60)
+            window.size = 2
+        else:
+            flying.add(item)
+            most.append(len(flying))
+            time.sleep(0.001)
+            flying.remove(item)
+        return item
+
+    options = {"name": "t", "fetchers": 8, "threads": 2, "window": window}
+    run_with_prefetch(PipelineMonitor(), range(100), fetch, lambda: int, **options)
+    assert len(most) == 92 and max(most) <= 2
 
 
 @pytest.mark.parametrize("where", ["fetch", "work"])

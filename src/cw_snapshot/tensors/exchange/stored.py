@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -19,8 +18,6 @@ from cw_snapshot.tensors.streams import RankReader, Span
 WINDOW = 64 << 20
 """The bytes of tensors that are fetched at once. Shards of columns pass through as many bytes again."""
 _RANKS_AT_ONCE = 4
-_BYTES_PER_COLLECTION = 32 << 20
-"""A garbage collection takes tenths of a second in a process with torch, so small windows share one."""
 
 
 class StoredState:
@@ -31,7 +28,6 @@ class StoredState:
 
     def __init__(self, entry: Entry, progress: Callable[[int], None]) -> None:
         self._progress = progress
-        self._uncollected = 0
         self._places: dict[str, dict[Piece, tuple[RankReader, int]]] = {name: {} for name in entry.tensors}
         for rank in entry.ranks:
             for piece, (at, size) in rank.places.items():
@@ -105,11 +101,5 @@ class StoredState:
             list(pool.map(RankReader.read, spans, spans.values()))
         for view, part in scattered:
             view[...] = part.reshape(view.shape)
-        # Each read leaves its buffers in a cycle of references, and Python counts objects and not bytes.
-        fetched = sum(len(data) for _, data in batch)
-        self._uncollected += fetched
-        if self._uncollected >= _BYTES_PER_COLLECTION:
-            gc.collect()
-            self._uncollected = 0
-        self._progress(fetched)
+        self._progress(sum(len(data) for _, data in batch))
         return batch

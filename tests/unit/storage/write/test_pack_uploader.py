@@ -26,6 +26,7 @@ from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.storage.write.stream_writer import WriterSizes, divide_memory
+from tests.support.engine import eventually
 from tests.support.storage.doubles import (
     MIB,
     SMALL_CHUNKS,
@@ -90,6 +91,51 @@ def test_a_slow_store_gets_as_many_uploads_as_the_setting_and_the_memory_allow(
     for number in range(2 * at_once):
         lanes.append("lane", batch(Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))))
     assert len(lanes.finish()) == 2 * at_once and max(most) == at_once
+
+
+@pytest.mark.parametrize(("backlog", "uploads", "held"), [(0, 4, 6), (0, 16, 21), (30 * MIB, 4, 30)])
+def test_beyond_the_backlog_packs_get_buffers_only_for_the_uploads_in_flight(
+    backend: MemoryBackend, backlog: int, uploads: int, held: int
+) -> None:
+    go_on, monitor = threading.Event(), PipelineMonitor()
+    pool = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 100)
+    stalled, cipher = FaultyBackend(backend, lambda *_: go_on.wait(60)), RepositoryCipher("0" * 32, None)
+    limits = {"uploaders": 64, "first_uploaders": uploads, "backlog": backlog}
+    lanes = PackUploader(monitor, stalled, pool, cipher, target=1, max_entries=8, **limits)
+
+    def fill() -> None:
+        for number in range(50):
+            lanes.append("lane", batch(Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))))
+
+    filler = threading.Thread(target=fill)
+    filler.start()
+    try:
+        eventually("it waits for a buffer", lambda: monitor.changed in monitor._waiting)
+        assert pool.taken == held
+    finally:
+        go_on.set()
+        filler.join()
+    assert len(lanes.finish()) == 50
+
+
+def test_uploads_multiply_while_the_store_keeps_its_speed(backend: MemoryBackend) -> None:
+    flying, most = set(), []
+
+    def hold(verb: str, name: str) -> None:
+        flying.add(name)
+        most.append(len(flying))
+        time.sleep(0.1)
+        flying.remove(name)
+
+    monitor, cipher = PipelineMonitor(), RepositoryCipher("0" * 32, None)
+    pool = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 200)
+    limits = {"uploaders": 16, "first_uploaders": 4}
+    lanes = PackUploader(
+        monitor, FaultyBackend(backend, hold), pool, cipher, target=1, max_entries=8, **limits
+    )
+    for number in range(120):
+        lanes.append("lane", batch(Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))))
+    assert len(lanes.finish()) == 120 and 4 < max(most) <= 16
 
 
 def test_no_pack_is_stored_before_its_last_frame_is_in_it(

@@ -185,7 +185,7 @@ def test_a_callback_that_fails(repository: Repository, stage: str) -> None:
 def test_workers_are_initialised(repository: Repository) -> None:
     names: list[str] = []
     store(repository, STREAMS, threads=3, worker_init=lambda: names.append(threading.current_thread().name))
-    assert sorted(names)[:4] == ["cw-store-0", "cw-store-1", "cw-store-2", "cw-upload_0"]
+    assert sorted(names)[:4] == ["cw-store-0", "cw-store-1", "cw-store-2", "cw-upload"]
 
 
 def test_giving_up_leaves_nothing_behind(repository: Repository, backend: MemoryBackend) -> None:
