@@ -18,8 +18,8 @@
  * `cw-snapshot gpu-back`, until the processes have ended. After `dismissed` we just exit, and processes that we
  * held stop: a migration's outcome decides about them.
  *
- * A session may begin before its processes exist, with any pids in their place: the step `init` then calls cuInit,
- * and `process INDEX PID THREAD` names each later.
+ * A session may begin before its processes exist, with pids from CW_FIRST_FUTURE_PID on in their place. The step
+ * `init` then calls cuInit, and `pin` pins their arenas. `process INDEX PID THREAD` names each process later.
  *
  * Each step, and each command, is answered with one line of JSON (docs/internals/gpu.md). Before that, a step
  * `waits` is reported each time a process has been stopped for the length of the limit. Exit status: 0 done,
@@ -198,6 +198,9 @@ static int serve_commands(struct cw_session *session, struct orphan_plan *orphan
 		} else if (sscanf(line, "process %zu %d %d", &index, &pid, &thread) == 3) {
 			if (index >= session->count || pid <= 0)
 				return 0;
+			for (size_t i = 0; i < arena_count; i++)
+				if (arenas[i].pid == session->worker[index].target)
+					arenas[i].pid = pid;
 			session->worker[index].target = pid;
 			session->process[index].driver_thread = thread;
 		} else if (sscanf(line, "guard %ld", &limit) == 1) {

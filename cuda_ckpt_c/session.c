@@ -67,7 +67,7 @@ static char state_of(const struct cw_session *session, size_t i)
 	/* The driver's thread: the others may be held. */
 	pid_t pid = session->worker[i].target, thread = session->process[i].driver_thread;
 
-	return cw_task_state(pid, thread ? thread : pid);
+	return pid >= CW_FIRST_FUTURE_PID ? 'S' : cw_task_state(pid, thread ? thread : pid);
 }
 
 /* Whether a process is there, and ours to work on. */

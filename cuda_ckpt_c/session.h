@@ -24,6 +24,9 @@
 #include "gate.h"
 #include "worker.h"
 
+/* Linux's PID_MAX_LIMIT. A pid from here on stands for a process that a restore has yet to make. */
+#define CW_FIRST_FUTURE_PID (1 << 22)
+
 struct cw_gpu_process {
 	pid_t driver_thread; /* does the work inside the process */
 	int state;           /* CU_PROCESS_STATE_* as last seen, -1 unknown */

@@ -13,7 +13,6 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -58,6 +57,8 @@ _REPORTED_CAUSES = {
     ("restore", _INVALID_VALUE): "imported GPU memory, and for a GPU without a replacement",
 }
 """What users have found behind a call's error (CUresult), where the error's name does not say it."""
+FIRST_FUTURE_PID = 1 << 22
+"""From here on, pids stand for processes that a restore has yet to make (cuda_ckpt_c/session.h)."""
 _QUERY_LIMIT = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
 _RESUME_STEPS = ("close", "restore", "back")
@@ -115,24 +116,6 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     )
     found = json.loads(done.stdout)["processes"] if done.stdout else []
     return [p["pid"] for p in found if p["outcome"] == "refused" and p["result"] > 0]
-
-
-def allocate(arenas: Sequence[Arena], limit: timedelta) -> list[str]:
-    """Give arenas their pages before their processes exist, and try to pin them. Return lines of evidence if
-    that fails.
-    """
-    ours = [replace(arena, pid=os.getpid()) for arena in arenas]
-    words = ["pin", "--limit", str(round(limit.total_seconds() * 1000)), *gpu_arenas.arguments(ours)]
-    done = subprocess.run(
-        [program("cw-gpu"), *words, str(os.getpid())],
-        capture_output=True,
-        check=False,
-        pass_fds=gpu_arenas.descriptors(ours),
-    )
-    if not done.stdout:
-        return [f"cw-gpu exited with status {done.returncode}"]
-    answer = json.loads(done.stdout)
-    return [] if answer["ok"] else [answer["why"] or _failure(answer["processes"][0])]
 
 
 def _restore_instructions(replaced: Mapping[str, str]) -> list[str]:
@@ -226,11 +209,13 @@ class CudaBackend(GpuBackend):
         self._start(list(map(str, pids)))
 
     @classmethod
-    def for_later(cls, count: int, log: Path) -> CudaBackend:
-        """Return a backend for so many processes that a restore is going to make. Call :meth:`initialize`
-        before their pause, and :meth:`adopt` once they exist.
+    def for_later(cls, count: int, log: Path, arenas: Sequence[Arena] = ()) -> CudaBackend:
+        """Return a backend for so many processes that a restore is going to make. Call :meth:`initialize` or
+        :meth:`pin` ahead of time, and :meth:`adopt` once they exist.
+
+        :param arenas: those of the Nth process, counted from 0, have the pid FIRST_FUTURE_PID + N.
         """
-        backend = cls([os.getpid()] * count, log)
+        backend = cls(range(FIRST_FUTURE_PID, FIRST_FUTURE_PID + count), log, {}, arenas)
         backend.dismiss()
         return backend
 
@@ -240,6 +225,9 @@ class CudaBackend(GpuBackend):
 
     def adopt(self, names: Sequence[str], replaced: Mapping[str, str]) -> None:
         """Name the restored processes, each as PID:THREAD, and the GPUs that replace theirs."""
+        pids = {int(old): int(new.partition(":")[0]) for old, new in zip(self.pids, names, strict=True)}
+        for arena in self._arenas:  # for a cw-gpu that replaces this one
+            arena.pid = pids[arena.pid]
         self.pids, self._processes, self._half_made = names, [], True
         for index, name in enumerate(names):
             self._send(f"process {index} {name.replace(':', ' ')}")

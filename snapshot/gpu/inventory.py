@@ -1,4 +1,4 @@
-"""This machine's GPUs and their memory, from nvidia-smi or, if that is missing, nvidia-ml-py.
+"""This machine's GPUs and their memory, from nvidia-smi or, if that is missing or a job is paused, NVML.
 
 Both run in a separate process because the driver may hang. Each GPU is judged by itself, so that a failed one
 hides no other.
@@ -11,6 +11,7 @@ its neighbours.
 from __future__ import annotations
 
 import re
+import select
 import shutil
 import subprocess
 import sys
@@ -23,7 +24,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TypeVar
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu import nvml_queries
 
 _Row = TypeVar("_Row")
 
@@ -34,40 +37,7 @@ LAG = timedelta(seconds=3)
 a second after a checkpoint.
 """
 _FIELDS = "uuid,name,memory.total,memory.used,memory.free,mig.mode.current"
-_NVML = """
-import sys
-from contextlib import suppress
-sys.tracebacklimit = 0
-from pynvml import *
-nvmlInit()
-for number in range(nvmlDeviceGetCount()):
-    uuid, name, mig = "[N/A]", "[N/A]", 0
-    try:
-        gpu = nvmlDeviceGetHandleByIndex(number)
-        uuid = nvmlDeviceGetUUID(gpu)
-        name = nvmlDeviceGetName(gpu)
-        with suppress(NVMLError):
-            mig = nvmlDeviceGetMigMode(gpu)[0]
-        memory = nvmlDeviceGetMemoryInfo(gpu)
-        sizes = [size >> 20 for size in (memory.total, memory.used, memory.free)]
-    except NVMLError as error:
-        sizes = [f"[{error}]".replace(",", ";")] * 3
-    print(uuid, name, *sizes, "Enabled" if mig else "", sep=", ")
-"""
-"""A Python script that lists the GPUs and their memory through nvidia-ml-py, in the format of `nvidia-smi
---query-gpu`. Containers may have the driver's library but no nvidia-smi.
-"""
-_NVML_PROCESSES = """
-from contextlib import suppress
-from pynvml import *
-nvmlInit()
-for number in range(nvmlDeviceGetCount()):
-    with suppress(NVMLError):
-        gpu = nvmlDeviceGetHandleByIndex(number)
-        for process in nvmlDeviceGetComputeRunningProcesses(gpu):
-            size = process.usedGpuMemory
-            print(nvmlDeviceGetUUID(gpu), process.pid, "[N/A]" if size is None else size >> 20, sep=", ")
-"""
+_NVML = (sys.executable, "-I", "-S", nvml_queries.__file__)
 _NOT_FOUND = 6
 """nvidia-smi's exit status for a GPU that does not exist (its manual, RETURN VALUE)."""
 _MOST_GPUS = 16
@@ -77,6 +47,8 @@ _LIMIT = timedelta(seconds=60)
 """The time limit for asking the driver about the GPUs and their memory. Without persistence mode, it has to
 start for each query.
 """
+_RUNNING_LIMIT = timedelta(seconds=10)
+"""The same for an NVML that has started already."""
 _ROUNDED = 3 << 20
 """The tolerance when needed and free memory are compared. nvidia-smi reports whole MiB, and three rounded
 numbers are involved. Without it, a job that fills its GPU would seem to lack a MiB.
@@ -87,7 +59,7 @@ class NoInventoryError(CwError):
     """The GPUs and their free memory can't be queried: {why}.
 
     Fix: `nvidia-smi` must work for the caller; if it reports failed GPUs, reset them or reboot the node.
-    Where there is no `nvidia-smi`, install the Python package nvidia-ml-py alongside cw-snapshot.
+    Where there is no `nvidia-smi`, the driver's libnvidia-ml.so.1 must be on the library path.
     """
 
     code = "no-inventory"
@@ -172,12 +144,12 @@ def _rows(parser: Callable[[str], list[_Row]], text: str) -> list[_Row]:
     return found
 
 
-def _query(query: str, script: str, *options: str) -> subprocess.CompletedProcess[str]:
+def _query(query: str, for_nvml: str, *options: str) -> subprocess.CompletedProcess[str]:
     smi = ["nvidia-smi", query, "--format=csv,noheader,nounits", *options]
-    command = smi if shutil.which("nvidia-smi") else [sys.executable, "-I", "-c", script]
     try:
         return subprocess.run(
-            command,
+            smi if shutil.which("nvidia-smi") else _NVML,
+            input=for_nvml,
             capture_output=True,
             text=True,
             errors="replace",
@@ -190,7 +162,7 @@ def _query(query: str, script: str, *options: str) -> subprocess.CompletedProces
 
 def _query_each(query: str) -> list[subprocess.CompletedProcess[str]]:
     """Ask nvidia-smi about each GPU by its index. With one GPU off the bus, it may refuse to list any."""
-    if not shutil.which("nvidia-smi"):  # our scripts for NVML go on after a failed GPU
+    if not shutil.which("nvidia-smi"):  # nvml_queries.py goes on after a failed GPU
         return []
     count = len(list(DRIVER.glob("*"))) or _MOST_GPUS
     with ThreadPoolExecutor(count) as pool:
@@ -240,10 +212,10 @@ def read() -> list[GpuDevice]:
     :raises NoInventoryError: no GPU can be queried.
     """
     query = f"--query-gpu={_FIELDS}"
-    whole = _query(query, _NVML)
+    whole = _query(query, "gpus")
     if not whole.returncode:
         with suppress(ValueError):
-            return _identify_unhealthy(parse(whole.stdout))
+            return _identify_unhealthy(parse(whole.stdout.removesuffix("\n\n")))
     found: list[GpuDevice] = []
     for answer in [*_query_each(query), whole]:
         rows = _rows(parse, answer.stdout)
@@ -261,7 +233,7 @@ def contexts() -> list[GpuContext]:
     """
     query = "--query-compute-apps=gpu_uuid,pid,used_memory"
     try:
-        whole = _query(query, _NVML_PROCESSES)
+        whole = _query(query, "processes")
         answers = [whole, *(_query_each(query) if whole.returncode else ())]
     except NoInventoryError:
         return []
@@ -269,6 +241,73 @@ def contexts() -> list[GpuContext]:
     for answer in answers:
         found |= {(one.uuid, one.pid): one for one in _rows(parse_contexts, answer.stdout)}
     return list(found.values())
+
+
+class RunningInventory:
+    """Reads the GPUs while a job is paused, from an NVML that was started before: each run of nvidia-smi
+    would initialize NVML anew. If NVML is missing, fails or hangs, nvidia-smi is asked after all, so no check
+    is left out.
+    """
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Start NVML, and wait until it answers. Its process ends with ours, or at :meth:`close`."""
+        with suppress(OSError):
+            self._process = subprocess.Popen(
+                _NVML,
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        self._ask("gpus", _LIMIT)
+
+    def _ask(self, query: str, limit: timedelta) -> str | None:
+        """Return NVML's rows; None if it gives no answer."""
+        process, self._process = self._process, None  # an interrupted query's answer must not serve the next
+        if process is None:
+            return None
+        assert process.stdin is not None and process.stdout is not None
+        answer = b""
+        poll = select.poll()
+        poll.register(process.stdout, select.POLLIN)
+        try:
+            with suppress(BrokenPipeError):
+                process.stdin.write(f"{query}\n".encode())
+            while poll.poll(limit.total_seconds() * 1000) and (more := process.stdout.read(1 << 16)):
+                answer += more
+                if answer == b"\n" or answer.endswith(b"\n\n"):
+                    self._process = process
+                    return answer.decode(errors="replace")
+            return None
+        finally:
+            if self._process is None:
+                _end(process)
+
+    def read(self) -> list[GpuDevice]:
+        """Return what :func:`read` does."""
+        gpus = _rows(parse, self._ask("gpus", _RUNNING_LIMIT) or "")
+        usable = any(gpu.uuid.startswith("GPU-") and not gpu.failure for gpu in gpus)
+        return _identify_unhealthy(gpus) if usable else read()
+
+    def contexts(self) -> list[GpuContext]:
+        """Return what :func:`contexts` does."""
+        rows = self._ask("processes", _RUNNING_LIMIT)
+        return contexts() if rows is None else _rows(parse_contexts, rows)
+
+    def close(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            _end(process)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process, and reap it in the background: it may hang in the driver."""
+    process.kill()
+    in_daemon_thread(process.communicate)
 
 
 def attribute_to_job(

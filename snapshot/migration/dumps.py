@@ -120,8 +120,8 @@ class FinalDump(_MigrationDump):
         """After :meth:`preflight`, return the summary of the files that the tree's container has written."""
         return self._files.expected_metadata()
 
-    def open(self) -> None:
-        super().open()
+    def open_ahead(self) -> None:
+        super().open_ahead()
         with self._network():
             lock.preload()
 

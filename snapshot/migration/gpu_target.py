@@ -7,10 +7,11 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from cw_snapshot.snapshot.gpu import monitors
+from cw_snapshot.snapshot.gpu import access, monitors
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice, RunningInventory
+from cw_snapshot.snapshot.kernel.access.roots import Root, pid_inside
 from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.restore.gpu_restore import (
@@ -23,12 +24,19 @@ from cw_snapshot.snapshot.take.gpu_take import PREPARE
 
 
 class TargetGpus:
-    """One session of cw-gpu, from before the pause to its end, so that the pause includes no cuInit. Call the
-    methods in the order they are defined; for a tree without GPU processes they do nothing.
+    """One session of cw-gpu and one of NVML, from before the pause to its end, so that the pause includes the
+    start of neither. Call the methods in the order they are defined; for a tree without GPU processes they do
+    nothing.
+
+    :param root: the root folder that the tree is going to have.
     """
 
-    def __init__(self, log: Path) -> None:
+    def __init__(self, log: Path, root: Root) -> None:
         self._log = log
+        self._root = root
+        self._inventory = RunningInventory()
+        self._allowed: set[str] | None = None
+        """The UUIDs of the GPUs that the tree may open."""
         self._gpu: CudaBackend | None = None
         self._pids: list[int] = []
         self.restore_seconds = 0.0
@@ -36,13 +44,21 @@ class TargetGpus:
     def prepare(self, processes: int) -> None:
         """Start the driver for so many CUDA processes."""
         if processes:
+            self._inventory.start()
+            self._read_gpus()
             self._gpu = CudaBackend.for_later(processes, self._log)
             try:
                 self._gpu.initialize(PREPARE)
             except GpuStepFailedError as error:
                 raise GpuNotRestoredError(evidence=error.evidence) from error
 
-    def restore(self, tree: Tree, metadata: Mapping[str, Any], root: Root) -> None:
+    def _read_gpus(self) -> list[GpuDevice]:
+        gpus = self._inventory.read()
+        if self._allowed is None:  # only once, since it may start a helper
+            self._allowed = {gpu.uuid for gpu in access.may_open([pid_inside(self._root)], gpus)}
+        return [gpu for gpu in gpus if gpu.uuid in self._allowed]
+
+    def restore(self, tree: Tree, metadata: Mapping[str, Any]) -> None:
         """Copy the memory of the restored, stopped tree to the GPUs. It stays stopped, and its GPU calls
         blocked. This comes before the commit, because it is the likeliest step to fail.
         """
@@ -50,7 +66,7 @@ class TargetGpus:
         if "gpu" not in metadata:
             return self.end()
         begun, names = monotonic(), driver_threads(metadata, tree)
-        pairs, _ = check_gpus(metadata, root)
+        pairs, _ = check_gpus(metadata, self._root, self._read_gpus)
         if self._gpu is None or len(self._gpu.pids) != len(names):  # the job has changed since the plan
             self.end()
             self._gpu = CudaBackend.for_later(len(names), self._log)
@@ -84,6 +100,7 @@ class TargetGpus:
 
     def end(self) -> None:
         """End cw-gpu. Before :meth:`dismiss`, that kills the processes which it was given."""
+        self._inventory.close()
         gpu, self._gpu = self._gpu, None
         if gpu is not None:
             gpu.end(done=False)

@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -243,7 +243,7 @@ class MigrationSource:
 
     def open(self) -> None:
         """Prepare the migration's final dump while the job still runs, to keep the pause short: start criu,
-        load the nftables library and do the other slow setup.
+        load the nftables library and do the other slow setup. With GPUs, their `prepare` has done most.
         """
         lock.preload()
         self._last.tree = self._tree_now()
@@ -314,11 +314,19 @@ class MigrationSource:
                 last()
 
     def _start_sending(self) -> None:
-        self._layouts = in_daemon_thread(
-            lambda: {m.ns_pid: AddressSpace.read(m.pid) for m in self._last.tree.living}
-        )
+        self._layouts = in_daemon_thread(self._read_layouts)
         self._changes = in_daemon_thread(self._find_changes)
         self._flow = in_daemon_thread(lambda: self._send_pages(self._changes.result().pages, "changed_bytes"))
+
+    def _read_layouts(self) -> dict[int, AddressSpace]:
+        """Read each process's mappings. That walks its page tables, also those of the driver's copy of GPU
+        memory, so such processes are read in parallel. No shadow could correct a guess here.
+        """
+        living = self._last.tree.living
+        if not self.gpus:
+            return {member.ns_pid: AddressSpace.read(member.pid) for member in living}
+        with ThreadPoolExecutor() as pool:
+            return dict(pool.map(lambda member: (member.ns_pid, AddressSpace.read(member.pid)), living))
 
     def _find_changes(self) -> CopyRound:
         found, tree, layouts = CopyRound(), self._last.tree, self._layouts.result()

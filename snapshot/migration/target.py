@@ -153,7 +153,7 @@ class _TargetRestore(TreeRestore):
 
     def detach_paused(self, gpus: TargetGpus) -> PausedTree:
         tree = self.detach()
-        gpus.restore(tree, self._metadata, self._target.root)
+        gpus.restore(tree, self._metadata)
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
         paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
         return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who, into=self.into)
@@ -222,7 +222,7 @@ class MigrationTarget:
             builds=builds,
         )
         self._limits = limits
-        self.gpus = TargetGpus(guard_log)
+        self.gpus = TargetGpus(guard_log, container.root if container else ROOT)
         self._files = TargetFiles(str(log), container.root if container else ROOT)
         self._unpacker = BatchDecoder()
         self._restore: _TargetRestore | None = None

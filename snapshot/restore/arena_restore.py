@@ -1,20 +1,22 @@
 """The arenas of one restore: GPU memory that a take stored apart from the processes (take/arena_take.py).
 
-The arenas are allocated and pinned once before any task exists, as a test and to place their pages. Each
-arena goes to the GPU that replaces the GPU of the take.
+One session of cw-gpu allocates and pins the arenas before any task exists, keeps them pinned while they are
+filled, and copies them to the GPUs. Each arena goes to the GPU that replaces the GPU of the take.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.gpu import arenas, cuda
+from cw_snapshot.snapshot.gpu import arenas
 from cw_snapshot.snapshot.gpu.arenas import Arena
+from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
+from cw_snapshot.snapshot.gpu.cuda import FIRST_FUTURE_PID, CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 
@@ -49,6 +51,7 @@ class RestoredArenas:
     def __init__(self, stored: Sequence[Mapping[str, Any]], pairs: Mapping[str, str]) -> None:
         self._stored, self._pairs = stored, pairs
         self._arenas: list[Arena] = []
+        self._session: CudaBackend | None = None
         self.sinks: dict[str, FileSink] = {}
         """The writer of each arena, by its name in the snapshot."""
 
@@ -58,29 +61,41 @@ class RestoredArenas:
         if short := [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]:
             raise NoRoomForArenasError(evidence=[f"{needed >> 20} MiB are needed", *short])
 
-    def allocate(self, limit: timedelta) -> None:
-        """Make the arenas, once, and give them pages next to their GPUs.
+    def pin(self, processes: Sequence[Mapping[str, int]], log: Path, limit: timedelta) -> None:
+        """Make the arenas, once, give them pages next to their GPUs, and pin those. From here on no page may
+        be removed from their files: the GPUs would still read the old one.
 
+        :param processes: the metadata's list of CUDA processes.
         :raises ArenasNotPinnedError: the driver refuses what the copy to the GPUs will need.
         """
         if self._arenas:
             return
+        future = {one["pid"]: FIRST_FUTURE_PID + index for index, one in enumerate(processes)}
         for one in self._stored:
-            arena = arenas.create(one["pid"], self._pairs.get(one["uuid"], one["uuid"]), 0)
+            arena = arenas.create(future[one["pid"]], self._pairs.get(one["uuid"], one["uuid"]), 0)
             arena.size = one["bytes"]
             self._arenas.append(arena)
             self.sinks[arenas.stream_name(one["pid"], one["uuid"])] = FileSink(arena.fd, arena.size)
-        if evidence := cuda.allocate(self._arenas, limit):
-            raise ArenasNotPinnedError(evidence=evidence)
+        self._session = CudaBackend.for_later(len(processes), log, self._arenas)
+        try:
+            self._session.pin(limit)
+        except GpuStepFailedError as error:
+            raise ArenasNotPinnedError(evidence=error.evidence) from error
 
-    def of(self, pids: Mapping[int, int]) -> list[Arena]:
-        """Return the arenas of the restored processes.
+    def hand_over(self, names: Sequence[str]) -> CudaBackend:
+        """Return the session that has pinned the arenas. The caller must end it.
 
-        :param pids: maps their pids in the job's pid namespace to those in ours.
+        :param names: the restored processes as PID:THREAD, in the order of :meth:`pin`.
         """
-        return [replace(arena, pid=pids[arena.pid]) for arena in self._arenas]
+        assert self._session is not None, "pin() comes first"
+        self._session.adopt(names, self._pairs)
+        session, self._session = self._session, None
+        return session
 
     def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            session.end()
         while self.sinks:
             self.sinks.popitem()[1].close()
         arenas.close(self._arenas)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -151,8 +151,10 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
     return found
 
 
-def _choose_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[list[GpuDevice], dict[str, str]]:
-    """Return the GPUs that a job with this root folder may open, and its :func:`_replacements` among them.
+def _choose_gpus(
+    metadata: Mapping[str, Any], read: Callable[[], list[GpuDevice]]
+) -> tuple[list[GpuDevice], dict[str, str]]:
+    """Return the GPUs that a job may open, as `read` returns them, and its :func:`_replacements` among them.
 
     A lack of memory counts only if it lasts. Right after a job has ended, as before its own restore, the
     driver still shows its memory as used.
@@ -162,7 +164,7 @@ def _choose_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[list[Gp
     deadline = time.monotonic() + gpu_inventory.LAG.total_seconds()
     while True:
         late = time.monotonic() > deadline
-        now = gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory())
+        now = read()
         try:
             return now, _replacements(metadata, now)
         except GpusDifferError:
@@ -211,14 +213,19 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
     return found
 
 
-def check_gpus(metadata: Mapping[str, Any], root: roots.Root) -> tuple[dict[str, str], list[Finding]]:
+def check_gpus(
+    metadata: Mapping[str, Any], root: roots.Root, read: Callable[[], list[GpuDevice]] | None = None
+) -> tuple[dict[str, str], list[Finding]]:
     """Check that a job with this root folder gets the GPUs, the driver and the RDMA devices that it needs.
     Return a map from each of its GPUs to the one that replaces it (empty for the same GPUs), and warnings.
 
     :param metadata: a tree's metadata, or what a migration's source says of a running tree in that form.
+    :param read: a quicker way to read the GPUs that the job may open.
     :raises RestoreRefusedError: something is lacking.
     """
-    now, pairs = _choose_gpus(metadata, root)
+    now, pairs = _choose_gpus(
+        metadata, read or (lambda: gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory()))
+    )
     gpu = metadata["gpu"]
     used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
     if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
@@ -270,7 +277,7 @@ class GpuTreeRestore(TreeRestore):
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         if self._arenas:
-            self._arenas.allocate(self._copy_limit)
+            self._arenas.pin(self._metadata["gpu"]["processes"], self._guard_log, self._copy_limit)
         return super().image_sinks(streams)
 
     def sinks(self) -> dict[str, Any]:
@@ -280,15 +287,15 @@ class GpuTreeRestore(TreeRestore):
     def _resume(self, restored: tree.Tree) -> None:
         self._restored_pids = [member.pid for member in restored.living]
         names = driver_threads(self._metadata, restored)
-        arenas = self._arenas.of({m.ns_pid: m.pid for m in restored.living}) if self._arenas else []
-        self._gpu = CudaBackend(names, self._guard_log, self._pairs, arenas)
+        if self._arenas:
+            self._gpu = self._arenas.hand_over(names)
+        else:
+            self._gpu = CudaBackend(names, self._guard_log, self._pairs)
         held = {int(name.split(":")[0]) for name in names}
         others = tuple(member for member in restored.members if member.pid not in held)
         try:
             self._gpu.close(THREADS_LIMIT)
             super()._resume(replace(restored, members=others))
-            if arenas:
-                self._gpu.pin(self._copy_limit)
             self._gpu.restore(self._copy_limit)
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
@@ -319,12 +326,14 @@ class GpuTreeRestore(TreeRestore):
 
 
 def driver_threads(metadata: Mapping[str, Any], restored: tree.Tree) -> list[str]:
-    """Return PID:THREAD for each CUDA process of a restored tree and the driver's thread in it."""
-    threads = {process["pid"]: process["thread"] for process in metadata["gpu"]["processes"]}
+    """Return PID:THREAD for each CUDA process of a restored tree and the driver's thread in it, in the
+    metadata's order.
+    """
+    pids = {member.ns_pid: member.pid for member in restored.living}
     return [
-        f"{member.pid}:{_host_thread(member.pid, threads[member.ns_pid])}"
-        for member in restored.living
-        if member.ns_pid in threads
+        f"{pids[one['pid']]}:{_host_thread(pids[one['pid']], one['thread'])}"
+        for one in metadata["gpu"]["processes"]
+        if one["pid"] in pids
     ]
 
 

@@ -55,8 +55,7 @@ class ArenaTreeTake(GpuTreeTake):
         self._arenas = [arenas.create(*key, size) for key, size in self._expected.items() if key[0] in users]
         return CudaBackend(users, self._guard_log, arenas=self._arenas)
 
-    def prepare(self) -> None:
-        super().prepare()
+    def _prepare_storage(self) -> None:
         if self._arenas:
             inside = (process["pid"] for process in self._to_restore)
             self._ns_pids = dict(zip(map(int, self._gpu.pids), inside, strict=True))

@@ -1,9 +1,11 @@
 """Taking one tree whose processes use GPUs.
 
-The driver moves GPU memory to host memory before the usual take, and back after it. That extends three
-phases:
+The driver moves GPU memory to host memory before the usual take, and back after it. The pause begins before
+that, so the slow part of `open` comes first:
 
-    open      first block the GPU calls of all processes, then move their GPU memory to the host
+    prepare   while the job runs: start cw-gpu, NVML and criu, and inspect the processes
+    lock      block the GPU calls of all processes
+    hold      move their GPU memory to the host, and note which mappings have changed since `prepare`
     stop      after SIGSTOP, cw-gpu (our helper that calls the driver) detaches from the job's threads
     go        cw-gpu holds the threads again -> SIGCONT -> copy the memory back -> unblock GPU calls
 
@@ -15,12 +17,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
+from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
@@ -40,8 +44,10 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
+from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.preflight.gpu import driver_findings, gpu_findings, nccl_findings, sharing_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
@@ -105,6 +111,12 @@ class GpuTreeTake(TreeTake):
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
     """For each GPU's UUID, the bytes that must be free there to copy the job's memory back."""
+    _dismissal: Future[None] | None = None
+    """The exit of cw-gpu after the pause. Its workers take long to release their contexts and arenas."""
+
+    @cached_property
+    def _inventory(self) -> gpu_inventory.RunningInventory:
+        return gpu_inventory.RunningInventory()
 
     @cached_property
     def _monitors(self) -> TreeMonitors:
@@ -169,13 +181,12 @@ class GpuTreeTake(TreeTake):
         return CudaBackend(users, self._guard_log)
 
     def prepare(self) -> None:
-        """Find the tree's processes that use GPUs, and check that the driver can save their GPU state. They
-        keep running.
+        """Find the tree's processes that use GPUs, and check that the driver can save their GPU state. Do
+        all else that needs no pause, too. The processes keep running.
 
         :raises TreeBusyError: another take is working on them.
         """
         _, guard = self.claim()
-        self._tuning.read_before_pause(self.tree)  # `open` comes after the GPUs' pause has begun
         facts = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
             if users := backend.find(facts):
@@ -184,6 +195,20 @@ class GpuTreeTake(TreeTake):
                 self._gpu = self._start_cuda(users) if backend is CudaBackend else AmdBackend(users)
                 self._gpu.prepare(PREPARE)
         self._to_restore = self._gpu.restore_info()
+        if self._gpu.pids:
+            self._inventory.start()
+            self._prepare_storage()
+        self.tree = trees.find(self.tree.root.pid)
+        self.open_ahead()  # last, so that little changes before the pause
+
+    def _prepare_storage(self) -> None:
+        """A hook for preparing the place that GPU memory goes to."""
+
+    def open_ahead(self) -> None:
+        super().open_ahead()
+        if self._namespaces is not None:
+            with self._namespaces.network():  # `lock` holds back new connections
+                network_lock.preload()
 
     def _copy_limit(self) -> timedelta:
         return gpu_copy_limit(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
@@ -197,7 +222,7 @@ class GpuTreeTake(TreeTake):
         self._locked = time.monotonic()
         sharing_findings.check_locked(map(int, self._gpu.pids))
         # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
-        # the threads at once: nvidia-smi can take longer than the lease of NCCL's ranks.
+        # the threads at once: a query can take longer than the lease of NCCL's ranks.
         if self._gpu.pids:
             self._measure([int(pid) for pid in self._gpu.pids])
         self._copy = self._copy_limit()
@@ -206,13 +231,13 @@ class GpuTreeTake(TreeTake):
         """Record how much memory the job uses on each of its GPUs. The pause has begun, so to save time the
         list of the job's GPUs is taken from preflight.
         """
-        self._node_gpus = [gpu for gpu in self._gpu.inventory() if gpu.uuid]
+        self._node_gpus = [gpu for gpu in self._inventory.read() if gpu.uuid]
         healthy = {gpu.uuid for gpu in self._node_gpus if not gpu.failure}
         # Its memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
         if failed := [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]:
             raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
         own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
-        running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
+        running = self._inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
         self._gpus = gpu_inventory.attribute_to_job(
             [gpu for gpu in self._node_gpus if gpu.uuid in own], running, pids
         )
@@ -221,12 +246,13 @@ class GpuTreeTake(TreeTake):
         """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._monitors.before_checkpoint()
         self._gpu.checkpoint(self._copy)
-        facts = self._monitors.close_devices(forks.wait_for_forked_children(self.tree))
-        if left := self._gpu.find(facts):
+        facts = forks.wait_for_forked_children(self.tree)
+        if left := self._gpu.find(self._monitors.close_devices(facts)):
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
-        self._wanted = gpu_inventory.needed_back(self._gpus, self._gpu.inventory)
+        self._wanted = gpu_inventory.needed_back(self._gpus, self._inventory.read) if self._gpu.pids else {}
         self._held = time.monotonic()
+        self.update_inspection(facts)
 
     def _leave_to_cw_gpu(self) -> None:
         """Tell the guard not to continue the GPU processes if we die: their threads must be held first."""
@@ -266,7 +292,7 @@ class GpuTreeTake(TreeTake):
         try:
             # The memory may be free anyway, and without it the job is lost.
             with suppress(NoInventoryError):
-                gpu_inventory.wait_for(self._wanted, self._copy, self._gpu.inventory)
+                gpu_inventory.wait_for(self._wanted, self._copy, self._inventory.read)
             self._restored = True
             with suppress(GpuStepFailedError):  # the unlock retries, and reports a failure
                 self._gpu.restore(self._copy)
@@ -295,7 +321,7 @@ class GpuTreeTake(TreeTake):
         gpu = self._gpu
         if not gpu.pids:
             return
-        dismiss: Callable[[], None] = gpu.end
+        dismiss: Callable[[], None] | None = None
         try:
             self._restore_memory()
             if self._lost is None:
@@ -316,7 +342,13 @@ class GpuTreeTake(TreeTake):
                 gpu.open(_THREADS)
             dismiss = gpu.end_stopped
         self._gpu = NoGpu()  # not before: after a signal abort() has to do it
-        dismiss()
+        if dismiss is None and self._lost is None:  # the job runs, and NCCL need not wait for this
+            self._dismissal = in_daemon_thread(lambda: self._dismiss(gpu.end))
+        else:
+            self._dismiss(dismiss or gpu.end)
+
+    def _dismiss(self, end_session: Callable[[], None]) -> None:
+        end_session()
         if self._guard is not None:
             self._guard.record_gpus(held=False)
 
@@ -325,7 +357,7 @@ class GpuTreeTake(TreeTake):
         the saved state, and the snapshot is the job's only way on.
         """
         try:
-            healthy = {gpu.uuid for gpu in self._gpu.inventory() if not gpu.failure}
+            healthy = {gpu.uuid for gpu in self._inventory.read() if not gpu.failure}
         except NoInventoryError:
             return False
         return all(gpu.uuid in healthy for gpu in self._gpus if not gpu.failure)
@@ -372,6 +404,9 @@ class GpuTreeTake(TreeTake):
         """
         self._resume_gpus()  # first: until then no other take may begin
         self._monitors.resume()
+        self._inventory.close()
+        if self._dismissal is not None:
+            self._dismissal.result()
         super().end()
         self._ended = True
         lost, self._lost = self._lost, None

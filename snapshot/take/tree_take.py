@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -38,8 +39,9 @@ from cw_snapshot.snapshot.images.edits import repairs, skeleton
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
-from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows import vm_flags
@@ -50,7 +52,7 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
     ShadowState,
 )
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
-from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream, shadow_host_pids
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
@@ -195,9 +197,9 @@ class TreeTake:
             self._work, self._guard = claim_tree(self.tree, self._name, self._limits.give_up, self._guard_log)
         return self._work, self._guard
 
-    def open(self) -> None:
+    def open_ahead(self) -> None:
         """Start criu and keep it waiting at its `pre-dump` callback. Inspect the job's processes, which is
-        slow, while they still run.
+        slow, while they still run. This is the part of :meth:`open` that may come long before the stop.
         """
         self._namespaces = self._namespaces or hold_namespaces(self.tree, self.container)
         images.load_messages()
@@ -213,11 +215,9 @@ class TreeTake:
         repairs.prepare(self._images, self.tree.living)
         written = {path for seen in self._mapping_info.values() for path in seen.files_written}
         self._files.prepare(self._images, written, self._root_facts)
-        self._watch = MemoryWatch(member.pid for member in self.tree.living)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
-        flags = {pid: seen.flags for pid, seen in self._mapping_info.items()}
-        flags_fd = vm_flags.write_table(work.path / "vmflags", flags)
+        flags_fd = self._write_flags()
         try:
             self._session = DumpSession.start(
                 self.tree.root,
@@ -233,7 +233,38 @@ class TreeTake:
             self._session.wait_ready(self._limits.open)
         finally:
             os.close(flags_fd)
-        self.drain.begin(self.tree, guard.record_lock_table)
+
+    def _write_flags(self) -> int:
+        flags = {pid: seen.flags for pid, seen in self._mapping_info.items()}
+        return vm_flags.write_table(self.claim()[0].path / "vmflags", flags)
+
+    def update_inspection(self, facts: Sequence[ProcessInfo]) -> None:
+        """Bring what :meth:`open_ahead` has read up to date with these newer facts about all processes. Page
+        tables are walked, in parallel, only for new processes and those with unusual new mappings.
+        """
+        unknown = []
+        self._processes = []
+        for one in facts:
+            with suppress(procfs.ProcessGoneError):
+                self._processes.append(describe.process_metadata(one.member))
+            known = self._mapping_info.pop(one.member.ns_pid, None)
+            if known and (info := vm_flags.carry_over(known, one.mappings)):
+                self._mapping_info[one.member.ns_pid] = info
+            else:
+                unknown.append(one.member)
+        with ThreadPoolExecutor() as pool:
+            readings = {member: pool.submit(vm_flags.inspect_mappings, member.pid) for member in unknown}
+        for member, reading in readings.items():
+            with suppress(procfs.ProcessGoneError):
+                self._mapping_info[member.ns_pid] = reading.result()
+        os.close(self._write_flags())
+
+    def open(self) -> None:
+        """Do all that is left before the stop: :meth:`open_ahead`, unless that is done, and the rest."""
+        if self._session is None:
+            self.open_ahead()
+        self._watch = MemoryWatch(member.pid for member in self.tree.living)
+        self.drain.begin(self.tree, self.claim()[1].record_lock_table)
 
     # -- the pause ----------------------------------------------------------------------
 
@@ -281,13 +312,14 @@ class TreeTake:
 
     def _read_while_stopped(self) -> None:
         for member in self.tree.living:
-            info = self._mapping_info.get(member.ns_pid)
-            stopped_only = info.stopped_only if info else frozenset()
-            memory = TaskMemory(member, self._images, stopped_only)
-            memory.read_while_stopped()
-            self._memory[member.ns_pid] = memory
+            self._read_unforked(member, self._mapping_info.get(member.ns_pid))
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, lambda: self._time_left(timedelta.max))
+
+    def _read_unforked(self, member: TreeProcess, info: MappingInfo | None) -> None:
+        memory = TaskMemory(member, self._images, info.stopped_only if info else frozenset())
+        memory.read_while_stopped()
+        self._memory[member.ns_pid] = memory
 
     def shadow(self) -> None:
         """Let our criu plugin fork a shadow of each process, after which criu exits. If a shadow can't be
@@ -300,21 +332,45 @@ class TreeTake:
         refuse = 0 if fits else errno.ENOMEM
         if waiting_init.CODE in self._foreseen:
             refuse = errno.ECANCELED
-        journal.request_shadows([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
-        session.make_shadows(
-            lambda: self._time_left(self._limits.shadow), lambda: self._copy_without_shadow(journal)
-        )
+        guessed = any(info.guessed for info in self._mapping_info.values())
+        pids = [member.ns_pid for member in self.tree.living]
+        journal.request_shadows(pids, self._threads, refuse=refuse, hold=guessed)
+
+        def while_held() -> None:
+            if guessed:
+                self._check_guesses(journal)
+            self._copy_without_shadow(journal)
+
+        session.make_shadows(lambda: self._time_left(self._limits.shadow), while_held)
         self.times.mark("shadowed")
         dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is ShadowState.DIRTY]
         if dirty:
             self._to_repair = True
             raise ShadowMakerFailedError(evidence=dirty)
 
+    def _check_guesses(self, journal: ShadowJournal) -> None:
+        """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a
+        shadow lacks one, read the real flags and the missing pages, while criu still holds the process.
+        """
+        made = {e.pid: e.shadow for e in journal.entries() if e.state is ShadowState.SHADOWED}
+        shadows = shadow_host_pids(self._space, made)
+        for member in self.tree.living:
+            known, shadow = self._mapping_info.get(member.ns_pid), shadows.get(member.ns_pid)
+            if not (known and known.guessed and shadow):
+                continue
+            with suppress(procfs.ProcessGoneError, FileNotFoundError, ProcessLookupError):  # reported later
+                if not vm_flags.fork_has_copied(member.pid, shadow, known.guessed):
+                    actual = vm_flags.inspect_mappings(member.pid)
+                    vm_flags.patch_from_process(self._images, member.ns_pid, known.flags, actual.flags)
+                    self._read_unforked(member, actual)
+
     def _copy_without_shadow(self, journal: ShadowJournal) -> None:
         """Copy the pages of every process whose shadow could not be made, while criu still keeps the process
         stopped.
         """
         failed = [entry for entry in journal.entries() if entry.state is ShadowState.FAILED]
+        if not failed:
+            return
         headroom.require_room_for_copies(
             m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed}
         )

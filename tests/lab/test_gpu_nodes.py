@@ -119,6 +119,7 @@ def test_a_take_and_a_restore_of_the_gpus_of_two_nodes(nodes: GpuNodes) -> None:
 def test_somebody_dies_while_gpus_are_held(nodes: GpuNodes) -> None:
     """All ranks have their GPUs back and compute on as if nothing had been."""
     for victim, side, phase in (
+        ("worker", "after", "plan"),  # criu waits already
         ("kill", "after", "lock"),
         ("agent", "after", "hold"),
         ("worker", "after", "open"),

@@ -163,7 +163,7 @@ PARTIES = {
     **{f"{at} {one}": PHASES for at in ("source", "destination", "staying") for one in ("worker", "agent")},
     "source every=cw-guard": between("ahead", "yield"),
     "destination every=cw-guard": between("rebuild", "yield"),
-    "staying every=cw-guard": between("open", "yield"),
+    "staying every=cw-guard": between("ahead", "yield"),
     "source every=cw-gpu": between("ahead", "rebuild"),
     "destination every=cw-gpu": between("ahead", "switch"),
 }

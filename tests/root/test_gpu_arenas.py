@@ -147,7 +147,13 @@ def test_a_take_and_a_restore_on_other_gpus(gpus: Arenas, tmp_path: Path) -> Non
     gpus.faults.write_text("")
     assert engine.log("gpus") == before
 
+    gpus.no_helper_is_left()
+
+    gpus.journal.write_text("")
     engine.restore("latest:gpus")
+    calls = gpus.calls()
+    assert sum(call.startswith("pin ") for call in calls) == 4, "each arena once"
+    assert [call.split()[-1] for call in calls if call.startswith("copy-")] == ["pinned"] * 4
     gpus.goes_on_from_the_take(before)
     engine.assert_clean()
 

@@ -74,6 +74,18 @@ def test_the_death_of_the_command(gpus: GpuEngine) -> None:
         fake_gpu.assert_undisturbed(gpus.trains(), RANKS)
 
 
+@pytest.mark.parametrize(
+    "victim", ["command", *(pytest.param(v, marks=pytest.mark.slow) for v in ("criu", "guard"))]
+)
+def test_a_death_while_criu_waits(gpus: GpuEngine, victim: str) -> None:
+    """criu waits from before the lock, and holds the tasks again while the shadows are checked."""
+    for moment in ("after:open_ahead", "after:update_inspection", "before:_check_guesses"):
+        done = die(gpus.engine, victim, moment, "take", "gpus", "--gpu")
+        assert done.returncode or victim == "guard", (moment, done)
+        fake_gpu.assert_undisturbed(gpus.trains(), RANKS)
+        gpus.engine.assert_clean()
+
+
 def test_a_restore_that_dies_before_all_is_back(gpus: GpuEngine) -> None:
     """Its ranks are killed where they are held: none has run a step."""
     engine = gpus.engine

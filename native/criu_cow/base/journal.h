@@ -19,6 +19,7 @@
 enum cw_decision {
 	CW_DECISION_NONE = 0, /* no shadows: the dump was refused or has failed */
 	CW_DECISION_MAKE = 1,
+	CW_DECISION_MAKE_AND_HOLD = 2, /* hold the tasks even if each has got its shadow */
 };
 
 /* The plugin's current phase. */

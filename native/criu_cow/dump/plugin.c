@@ -8,8 +8,8 @@
  * The owner process passes inherited descriptors; those that matter here are:
  *   CW_COW_JOURNAL  the journal file
  *   CW_COW_VMFLAGS  the table of vmflags.h
- *   CW_COW_HOLD     a socket: the plugin writes 'H' when it holds the tasks because a
- *                   shadow could not be made, and releases them at the first byte or at EOF.
+ *   CW_COW_HOLD     a socket: the plugin writes 'H' when it holds the tasks because a shadow could not be
+ *                   made or the owner process asked for it, and releases them at the first byte or at EOF.
  */
 #define _GNU_SOURCE
 #include "../base/env.h"
@@ -43,7 +43,7 @@ static void note_run_id(void)
 
 int cw_dump_accepted(void)
 {
-	return journal.head && journal.head->decision == CW_DECISION_MAKE;
+	return journal.head && journal.head->decision != CW_DECISION_NONE;
 }
 
 static int plugin_init(int stage)
@@ -80,10 +80,10 @@ static void plugin_exit(int stage, int ret)
 {
 	if (stage != STAGE_DUMP || !journal.head)
 		return;
-	if (!ret && journal.head->decision == CW_DECISION_MAKE) {
+	if (!ret && journal.head->decision != CW_DECISION_NONE) {
 		journal.head->phase = CW_PHASE_MAKING;
 		cw_rewind(&journal);
-		if (cw_shadows_make(&journal))
+		if (cw_shadows_make(&journal) || journal.head->decision == CW_DECISION_MAKE_AND_HOLD)
 			hold_for_reading();
 	}
 	journal.head->smaps_made = cw_vmflags_stats.made;

@@ -54,6 +54,7 @@ class JournalRequest(IntEnum):
 
     NONE = 0
     MAKE = 1
+    MAKE_AND_HOLD = 2
 
 
 class PluginPhase(IntEnum):
@@ -170,7 +171,12 @@ class ShadowJournal:
         _HEADER.pack_into(self._map, 0, *head, room, *[0] * 6, b"", *[0] * 4)
 
     def request_shadows(
-        self, ns_pids: Sequence[int], threads: Sequence[tuple[int, int]] = (), *, refuse: int = 0
+        self,
+        ns_pids: Sequence[int],
+        threads: Sequence[tuple[int, int]] = (),
+        *,
+        refuse: int = 0,
+        hold: bool = False,
     ) -> None:
         """Instruct our plugin in criu to make a shadow of each of these processes.
 
@@ -178,6 +184,7 @@ class ShadowJournal:
             interrupted them, grouped by process.
         :param refuse: if not 0, the plugin makes no shadow, reports this errno, and keeps the processes
             frozen so that we can copy their pages directly.
+        :param hold: the plugin keeps the processes frozen even if each has got its shadow.
         :raises TooManyProcessesError: the journal file was created for fewer processes.
         """
         if len(ns_pids) > self._room:
@@ -190,7 +197,7 @@ class ShadowJournal:
             _THREAD.pack_into(self._map, self._thread_at(index), pid, tid, 0, 0)
         _U32.pack_into(self._map, _THREADS_AT, min(len(threads), _THREAD_ROOM))
         _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
-        _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE)
+        _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE_AND_HOLD if hold else JournalRequest.MAKE)
 
     def _at(self, index: int) -> int:
         return _HEADER_BYTES + _ENTRY_BYTES * index

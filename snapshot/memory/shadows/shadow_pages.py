@@ -57,7 +57,7 @@ class ShadowPages:
     """
 
     def __init__(self, space: int, made: Mapping[int, int], ready: timedelta, watch: MemoryWatch) -> None:
-        self._shadow = _host_pids(space, made)
+        self._shadow = shadow_host_pids(space, made)
         if lost := made.keys() - self._shadow.keys():
             raise ShadowDiedError(pid=min(lost))
         self._shadows = ShadowKeeper(list(self._shadow.values()), ready)
@@ -205,7 +205,7 @@ def _resident(pid: int) -> int:
         return 0
 
 
-def _host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
+def shadow_host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
     """Return a map from the pid of each of the job's processes, in the job's pid namespace, to the pid of its
     shadow in ours.
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 
 _MAGIC = b"CWVFLG01"
@@ -61,7 +62,8 @@ class MappingChangedError(CwError):
 
 def write_table(path: Path, processes: Mapping[int, Flags]) -> int:
     """Write the file from which our library in criu takes each mapping's VmFlags, so that criu need not read
-    the slow /proc/PID/smaps in the pause. Returns a descriptor of it.
+    the slow /proc/PID/smaps in the pause. Returns a descriptor of it. The library reads the file only
+    once criu has frozen the tree, so it may be written again until then.
 
     :param processes: VmFlags of each process, by its pid in its own namespace.
     """
@@ -88,20 +90,67 @@ class MappingInfo:
     """
     files_written: frozenset[str]
     """The files that the process can change through a shared mapping."""
+    mappings: Sequence[procfs.Mapping]
+    guessed: frozenset[tuple[int, int]] = frozenset()
+    """The private mappings whose flags were not read, but which we expect a fork to copy."""
 
 
 def inspect_mappings(pid: int) -> MappingInfo:
     """Read the mappings of a running process. It is slow, because the kernel walks the page tables."""
-    flags = procfs.vm_flags(pid)
+    return _mapping_info(procfs.vm_flags(pid), procfs.mappings(pid))
+
+
+def _mapping_info(
+    flags: Flags, mappings: Sequence[procfs.Mapping], guessed: Iterable[tuple[int, int]] = ()
+) -> MappingInfo:
     stopped_only = set()
     files = set()
-    for mapping in procfs.mappings(pid):
-        names = set(flags.get((mapping.start, mapping.end), "").split())
-        if mapping.private and _STOPPED_ONLY & names:
+    for mapping in mappings:
+        text = flags.get((mapping.start, mapping.end), "")
+        if mapping.private and not _STOPPED_ONLY.isdisjoint(text.split()):
             stopped_only.add((mapping.start, mapping.end))
-        if not mapping.private and "mw" in names and mapping.name.startswith("/"):
+        if not mapping.private and "mw" in text and mapping.name.startswith("/"):
             files.add(mapping.name)
-    return MappingInfo(flags, frozenset(stopped_only), frozenset(files))
+    return MappingInfo(flags, frozenset(stopped_only), frozenset(files), mappings, frozenset(guessed))
+
+
+def _identity(mapping: procfs.Mapping) -> object:
+    """Return what stays equal while a mapping lasts. The heap moves its end, and the stack its start."""
+    if mapping.name == "[heap]":
+        return mapping.name, mapping.start
+    return (mapping.name, mapping.end) if mapping.name == "[stack]" else mapping
+
+
+def carry_over(known: MappingInfo, now: Sequence[procfs.Mapping]) -> MappingInfo | None:
+    """Return what an earlier reading says about a process's present mappings, without a walk of its page
+    tables. Return None if a new mapping's flags can't be guessed.
+
+    New anonymous memory, such as the GPU driver's copy, and new files in /dev/shm get no flags here. Our
+    library in criu guesses theirs (native/criu_cow/dump/vmflags.c, plain_flags).
+    """
+    before = {_identity(one): known.flags.get((one.start, one.end)) for one in known.mappings}
+    flags = {}
+    guessed = []
+    for one in now:
+        anonymous = not one.inode and (one.name in ("", "[heap]") or one.name.startswith("[anon:"))
+        if (text := before.get(_identity(one))) is not None:
+            flags[one.start, one.end] = text
+        elif one.private and anonymous:
+            guessed.append((one.start, one.end))
+        elif not (one.perms == "rw-s" and one.name.startswith("/dev/shm/")):
+            return None
+    return _mapping_info(flags, now, guessed)
+
+
+def fork_has_copied(pid: int, shadow: int, spans: Collection[tuple[int, int]]) -> bool:
+    """Return whether the shadow of a stopped process has these mappings, and the first page of each if the
+    process has it. That reveals MADV_DONTFORK, and mostly MADV_WIPEONFORK, without a walk of the page tables.
+    """
+    if not {(one.start, one.end) for one in procfs.mappings(shadow)}.issuperset(spans):
+        return False
+    with Pagemap(pid) as own, Pagemap(shadow) as copy:
+        firsts = ((start, start + PAGE_SIZE) for start, _ in spans)
+        return all(own.private_pages(*page) == copy.private_pages(*page) for page in firsts)
 
 
 def _faults(vma: Vma, names: Collection[str], saved: Collection[tuple[int, int]]) -> list[str]:

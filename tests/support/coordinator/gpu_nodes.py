@@ -71,6 +71,12 @@ class DumpRefusedError(CwError):
 class WithoutCriu(TreeTake):
     """A take that leaves no snapshot."""
 
+    def open_ahead(self) -> None:
+        pass
+
+    def update_inspection(self, facts: Sequence[process_info.ProcessInfo]) -> None:
+        pass
+
     def open(self) -> None:
         pass
 

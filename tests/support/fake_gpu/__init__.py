@@ -42,6 +42,7 @@ def _built() -> TemporaryDirectory[str]:
     driver = [HERE / "fake_driver.c", HERE / "fake_faults.c"]
     compile_c(driver, folder / "libfakecuda.so", *library)
     compile_c(driver, folder / "libfakecuda-old.so", *library, "-DOLD_DRIVER")
+    compile_c([HERE / "fake_nvml_memory.c"], folder / "libfakenvml.so", *library, "-ldl")
     compile_c(
         [HERE / "fake_job.c", HERE / "fake_process.c"], folder / "fake_job", f"-I{SOURCES}", "-lpthread"
     )
@@ -86,7 +87,7 @@ exit 0
 
 
 class Machine:
-    """Several GPUs of 80,000 MiB, as nvidia-smi and the driver show them on the node.
+    """Several GPUs of 80,000 MiB, as nvidia-smi, NVML and the driver show them on the node.
 
     :param folder: gets the stand-ins and an `nvidia-smi`.
     """
@@ -101,6 +102,7 @@ class Machine:
         (folder / "device").chmod(0o666)
         self.environment = {
             "CW_SNAPSHOT_LIBCUDA": str(self.fakes["driver"]),
+            "CW_SNAPSHOT_LIBNVML": str(folder / "libfakenvml.so"),
             "FAKE_CUDA_GPUS": str(folder / "free"),
             "PATH": f"{folder}:{os.environ['PATH']}",
         }

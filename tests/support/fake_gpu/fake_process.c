@@ -133,6 +133,9 @@ static int checkpoint(void)
 {
 	host_copy = mmap(NULL, self->bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	must(host_copy != MAP_FAILED, "mmap");
+	/* NVIDIA doesn't say how the driver maps its copy. */
+	if (getenv("FAKE_CUDA_COPY_ADVICE"))
+		must(!madvise(host_copy, self->bytes, atoi(getenv("FAKE_CUDA_COPY_ADVICE"))), "madvise");
 	memcpy(host_copy, GPU_MEMORY, self->bytes);
 	reserve_addresses(GPU_MEMORY, self->bytes);
 	close_devices();

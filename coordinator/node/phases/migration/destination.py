@@ -94,6 +94,8 @@ class DestinationParticipant(MigrationParticipant):
         if self._tree is not None:
             self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
+            if request.gpu:  # the pause begins before OPEN
+                self._tree.open()
         return {"notes": self._stream.notes}
 
     def _check(self, addresses: AddressMap) -> None:

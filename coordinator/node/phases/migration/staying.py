@@ -30,7 +30,8 @@ class StayingParticipant(MigrationParticipant):
     def _handlers(self) -> PhaseHandlers:
         return {
             Phase.PLAN: self._plan,
-            Phase.OPEN: self._open,
+            # With GPUs the pause begins before OPEN.
+            (Phase.AHEAD if self._request.gpu else Phase.OPEN): self._open,
             Phase.STOP: self._stop,
             Phase.REBUILD: self._fence,
         }
@@ -44,6 +45,8 @@ class StayingParticipant(MigrationParticipant):
         self._tree.stop()
 
     def _open(self) -> None:
+        if self._request.plan_only:
+            return
         self._part = self._tree
         self._tree.open()
         self._routes = TreeRoutes(self._request.job, self._request.tree, top_process(self._record.root_pid))

@@ -46,30 +46,11 @@ def test_what_nvidia_smi_says() -> None:
         gpu_inventory.parse("No devices were found")
 
 
-def test_a_machine_without_nvidia_smi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_without_nvidia_smi_and_nvml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(NoInventoryError, match="ModuleNotFoundError: No module named 'pynvml'"):
+    monkeypatch.setenv("CW_SNAPSHOT_LIBNVML", str(tmp_path / "missing.so"))
+    with pytest.raises(NoInventoryError, match=r"missing\.so: cannot open"):
         gpu_inventory.read()
-    (tmp_path / "pynvml.py").write_text(
-        """from types import SimpleNamespace
-NVMLError = OSError
-nvmlInit = lambda: None
-nvmlDeviceGetCount = lambda: 1
-nvmlDeviceGetHandleByIndex = lambda number: number
-nvmlDeviceGetMemoryInfo = lambda gpu: SimpleNamespace(total=100 << 20, used=30 << 20, free=70 << 20)
-nvmlDeviceGetMigMode = lambda gpu: [1, 1]
-nvmlDeviceGetUUID = lambda gpu: f"GPU-{gpu}"
-nvmlDeviceGetName = lambda gpu: "L4"
-nvmlDeviceGetComputeRunningProcesses = lambda gpu: [
-    SimpleNamespace(pid=7, usedGpuMemory=20 << 20), SimpleNamespace(pid=8, usedGpuMemory=None)
-]
-"""
-    )
-    beside = f"import sys; sys.path.append({str(tmp_path)!r})\n"
-    monkeypatch.setattr(gpu_inventory, "_NVML", beside + gpu_inventory._NVML)
-    assert gpu_inventory.read() == [GpuDevice("GPU-0", "L4", 100 * MIB, 30 * MIB, 70 * MIB, mig=True)]
-    monkeypatch.setattr(gpu_inventory, "_NVML_PROCESSES", beside + gpu_inventory._NVML_PROCESSES)
-    assert gpu_inventory.contexts() == [GpuContext("GPU-0", 7, 20 * MIB), GpuContext("GPU-0", 8, None)]
 
 
 def test_memory_that_is_wanted_back() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -53,6 +53,54 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> fake_gpu.Machine
     return made
 
 
+@pytest.fixture
+def running(machine: fake_gpu.Machine) -> Iterator[inventory.RunningInventory]:
+    with closing(inventory.RunningInventory()) as made:
+        made.start()
+        yield made
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("how", [{}, {"needs_reset": 1}, {"lost": 1}])
+def test_nvml_says_what_nvidia_smi_says(
+    machine: fake_gpu.Machine,
+    running: inventory.RunningInventory,
+    monkeypatch: pytest.MonkeyPatch,
+    how: dict[str, int],
+) -> None:
+    def without_words(gpus: list[GpuDevice]) -> list[GpuDevice]:
+        return [replace(one, failure=one.failure and "unhealthy") for one in gpus]
+
+    machine.show({0: 700, 2: 5}, mig=[2], apps=[(0, pid, pid) for pid in range(1, 40)], **how)
+    gpus, contexts = without_words(inventory.read()), inventory.contexts()
+    assert len(contexts) == 39
+    monkeypatch.setenv("PATH", "")
+    assert (without_words(inventory.read()), inventory.contexts()) == (gpus, contexts)
+    monkeypatch.setenv("CW_SNAPSHOT_LIBNVML", "missing.so")  # only the running one can answer
+    assert (without_words(running.read()), running.contexts()) == (gpus, contexts)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("hangs", [False, True])
+def test_nvidia_smi_is_asked_if_nvml_gives_no_answer(
+    machine: fake_gpu.Machine,
+    running: inventory.RunningInventory,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    hangs: bool,
+) -> None:
+    monkeypatch.setattr(inventory, "_RUNNING_LIMIT", timedelta(milliseconds=100))
+    if hangs:
+        (tmp_path / "nvml-hangs").touch()
+    else:
+        running._process.kill()
+    machine.show({0: 9}, apps=[(0, 7, 9)])
+    assert (running.read()[0].used, running.contexts()) == (9 * MIB, [GpuContext(uuid(0), 7, 9 * MIB)])
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\nexit 9\n")
+    with pytest.raises(NoInventoryError):
+        running.read()
+
+
 @pytest.mark.root  # the stand-ins make a device file
 @pytest.mark.parametrize("how", ["needs_reset", "lost"])
 @pytest.mark.parametrize("number", [0, 1, 2])
@@ -77,37 +125,6 @@ def test_a_start_is_refused_only_on_the_unhealthy_gpu(machine: fake_gpu.Machine)
     for how in ("needs_reset", "lost"):
         machine.show(**{how: 1})
         assert not {"gpu-unhealthy", "no-inventory"} & set(codes())
-
-
-def test_nvml_fails_for_some_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    (tmp_path / "pynvml.py").write_text(
-        """from types import SimpleNamespace
-class NVMLError(Exception): pass
-def unless(broken, gpu, answer):
-    if gpu == broken:
-        raise NVMLError("GPU is lost, reboot")
-    return answer
-nvmlInit = lambda: None
-nvmlDeviceGetCount = lambda: 3
-nvmlDeviceGetHandleByIndex = lambda number: unless(0, number, number)
-nvmlDeviceGetMemoryInfo = lambda gpu: unless(1, gpu, SimpleNamespace(total=9 << 20, used=0, free=9 << 20))
-nvmlDeviceGetMigMode = lambda gpu: [0, 0]
-nvmlDeviceGetUUID = lambda gpu: f"GPU-{gpu}"
-nvmlDeviceGetName = lambda gpu: "L4"
-nvmlDeviceGetComputeRunningProcesses = lambda gpu: unless(1, gpu, [SimpleNamespace(pid=7, usedGpuMemory=0)])
-"""
-    )
-    beside = f"import sys; sys.path.append({str(tmp_path)!r})\n"
-    for name in ("_NVML", "_NVML_PROCESSES"):
-        monkeypatch.setattr(inventory, name, beside + getattr(inventory, name))
-    lost = "[GPU is lost; reboot]"
-    assert [(one.uuid, one.failure) for one in inventory.read()] == [
-        ("", lost),
-        ("GPU-1", lost),
-        ("GPU-2", ""),
-    ]
-    assert inventory.contexts() == [GpuContext("GPU-2", 7, 0)]
 
 
 _WORDS = st.sampled_from(

@@ -1,0 +1,109 @@
+"""A program that answers queries about the GPUs' memory from NVML, in the format of nvidia-smi.
+
+It runs in a process of its own, since a sick driver hangs or crashes its callers, and needs only the standard
+library. Each line on stdin is a query: `gpus` or `processes`. The answer is its rows and an empty line. If a
+query can't be answered, the program prints why to stderr and exits with status 1.
+
+Numbers and layouts are those of nvml.h. Every driver that can checkpoint has these functions.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from collections.abc import Iterator
+from ctypes import byref, c_uint, c_uint64, c_void_p
+
+_NO_PERMISSION = 4
+_INSUFFICIENT_SIZE = 7
+_TEXT_BYTES = 96
+_UNKNOWN_SIZE = (1 << 64) - 1
+_UNKNOWN = "[N/A]"
+
+
+class _NvmlMemory(ctypes.Structure):
+    """nvmlMemory_v2_t. Unlike version 1, and like nvidia-smi, it doesn't count reserved memory as used."""
+
+    _fields_ = (
+        ("version", c_uint), ("total", c_uint64), ("reserved", c_uint64), ("free", c_uint64),
+        ("used", c_uint64),
+    )  # fmt: skip
+
+
+class _NvmlProcess(ctypes.Structure):
+    """nvmlProcessInfo_t."""
+
+    _fields_ = (("pid", c_uint), ("used", c_uint64), ("instances", c_uint * 2))
+
+
+def _require(status: int, what: str) -> None:
+    if status:
+        raise OSError(f"NVML error {status} in {what}")
+
+
+def _devices(nvml: ctypes.CDLL) -> Iterator[tuple[c_void_p, int]]:
+    """Yield the handle of each GPU that we may open, with NVML's status for it."""
+    count = c_uint()
+    _require(nvml.nvmlDeviceGetCount_v2(byref(count)), "counting the GPUs")
+    for index in range(count.value):
+        device = c_void_p()
+        if (status := nvml.nvmlDeviceGetHandleByIndex_v2(index, byref(device))) != _NO_PERMISSION:
+            yield device, status
+
+
+def _text(nvml: ctypes.CDLL, name: str, device: c_void_p) -> str:
+    text = ctypes.create_string_buffer(_TEXT_BYTES)
+    failed = not device or getattr(nvml, f"nvmlDeviceGet{name}")(device, text, len(text))
+    return _UNKNOWN if failed else text.value.decode(errors="replace").replace(",", " ")
+
+
+def _memory(nvml: ctypes.CDLL, device: c_void_p) -> tuple[_NvmlMemory, int]:
+    memory = _NvmlMemory(ctypes.sizeof(_NvmlMemory) | 2 << 24)
+    return memory, nvml.nvmlDeviceGetMemoryInfo_v2(device, byref(memory))
+
+
+def _gpu_rows(nvml: ctypes.CDLL) -> Iterator[str]:
+    for device, status in _devices(nvml):
+        mig = c_uint()
+        if not status:
+            nvml.nvmlDeviceGetMigMode(device, byref(mig), byref(c_uint()))  # most models refuse
+            memory, status = _memory(nvml, device)
+        if status:
+            sizes = [f"[NVML error {status}]"] * 3
+        else:
+            sizes = [str(size >> 20) for size in (memory.total, memory.used, memory.free)]
+        names = [_text(nvml, "UUID", device), _text(nvml, "Name", device)]
+        yield ", ".join([*names, *sizes, "Enabled" if mig else "Disabled"])
+
+
+def _process_rows(nvml: ctypes.CDLL) -> Iterator[str]:
+    for device, lost in _devices(nvml):
+        if lost or _memory(nvml, device)[1]:
+            continue
+        count = c_uint()
+        status = _INSUFFICIENT_SIZE
+        while status == _INSUFFICIENT_SIZE:  # the call has set `count`; more may start before the next
+            count.value += 16
+            processes = (_NvmlProcess * count.value)()
+            status = nvml.nvmlDeviceGetComputeRunningProcesses_v3(device, byref(count), processes)
+        # Without one healthy GPU's rows, the job would seem to have no memory there.
+        _require(status, "listing a GPU's processes")
+        uuid = _text(nvml, "UUID", device)
+        for one in processes[: count.value]:
+            yield f"{uuid}, {one.pid}, {_UNKNOWN if one.used == _UNKNOWN_SIZE else one.used >> 20}"
+
+
+def main() -> None:
+    try:
+        nvml = ctypes.CDLL(os.environ.get("CW_SNAPSHOT_LIBNVML") or "libnvidia-ml.so.1")
+        _require(nvml.nvmlInit_v2(), "nvmlInit")
+        for query in sys.stdin:
+            rows = {"gpus": _gpu_rows, "processes": _process_rows}[query.strip()](nvml)
+            print("".join(f"{row}\n" for row in rows), flush=True)
+    except (OSError, AttributeError) as error:  # ctypes raises the second for a missing function
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()
