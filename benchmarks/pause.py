@@ -41,6 +41,7 @@ SHAPE_GOAL = {"threads_512": 1.2, "processes_64": 2.0}
 CONTAINER_GOAL = 1.2
 DDP_GOAL = 1 / 12
 SOCKETS = (1000, 10000)
+SOCKETS_GOAL = {10000: 2.2}
 
 
 def worst_stall(log: Path, begin: float) -> float:
@@ -214,19 +215,25 @@ def add_socket_rows(report: Report, counts: Sequence[int], rounds: int) -> None:
     job = [sys.executable, "-u", Path("tests/support/jobs/connections.py").absolute()]
     for count in counts:
         mine, peers = stalls([*job, str(count), "86400"], rounds, "--network-lock=skip")
-        report.add(against(f"sockets_{count}", mine, peers, unit="ms", peer=f"{PEER}, without locking"))
+        peer, most = f"{PEER}, without locking", SOCKETS_GOAL.get(count)
+        report.add(against(f"sockets_{count}", mine, peers, unit="ms", peer=peer, most=most))
 
 
 def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--containers", action="store_true", help="only the rows about containers")
     parser.add_argument("--ddp", action="store_true", help="only the rows of the DDP job")
+    parser.add_argument("--sockets", action="store_true", help="only the rows about sockets")
     parser.add_argument("--rounds", type=int, help="for each row (7)")
     options = parser.parse_args()
     report = Report("pause")
     rounds = options.rounds or (1 if options.quick else 7)
     if options.ddp:
         report.rows += training_rows(rounds)
+        return report.finish(options.json)
+    sockets = SOCKETS[:1] if options.quick else SOCKETS
+    if options.sockets:
+        add_socket_rows(report, sockets, rounds)
         return report.finish(options.json)
     sizes = QUICK_SIZES_GIB if options.quick else SIZES_GIB
     with tempfile.TemporaryDirectory() as folder:
@@ -252,7 +259,7 @@ def main() -> int:
                 [program, str(SHAPE_MIB), "small", str(threads - 1), str(processes - 1)], rounds
             )
             report.add(against(name, mine, peers, unit="ms", peer=PEER, most=SHAPE_GOAL.get(name)))
-    add_socket_rows(report, SOCKETS[:1] if options.quick else SOCKETS, rounds)
+    add_socket_rows(report, sockets, rounds)
     report.rows += training_rows(rounds)
     node_pause.add_rows(report, rounds=rounds, quick=options.quick)
     return report.finish(options.json)

@@ -15,6 +15,8 @@ HERE = Path(__file__).parent
 MASK = ("dump/mask_scan.c", "dump/mask_read.c", "dump/mask_ranges.c", "dump/old_kernel.c", "base/env.c")
 LARGE_FILES = ("-D_FILE_OFFSET_BITS=64",)
 """The names by which criu calls libc: pread64, open64."""
+AS_IN_CRIU = ("-rdynamic", "-Wl,--no-as-needed", "-l:libnftables.so.1")
+"""criu exports its functions, and is linked to libnftables."""
 SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fno-omit-frame-pointer")
 
 
@@ -35,6 +37,9 @@ def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         ),
         "mask": build("mask_driver", folder, *MASK, options=(*SANITIZERS, *LARGE_FILES)),
         "links": build("links_driver", folder, "dump_fixes/unlinked_files.c", "base/env.c"),
+        "lock": build(
+            "lock_driver", folder, "base/nft_tables.c", "base/env.c", options=(*SANITIZERS, *AS_IN_CRIU)
+        ),
         "rewind": build("rewind_driver", folder, "base/rewind.c", "base/journal.c"),
         "trap": build("trap_driver", folder, "dump_fixes/pending_trap.c"),
         "vmflags": build(

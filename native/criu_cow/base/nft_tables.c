@@ -12,79 +12,123 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-enum { BATCH_BEGIN = 1, DELETE = 2, BATCH_END = 3 };
-
+/* A transaction of one request. It has room for the longest name and two IPv6 keys. */
 struct batch {
-	char bytes[1024];
+	_Alignas(struct nlmsghdr) char bytes[1024];
 	size_t used;
+	struct nlmsghdr *last;
 };
 
-/* One message of a batch: header, nfgenmsg and at most one string attribute. */
-static void put(struct batch *batch, int type, int flags, unsigned sequence, int family, int resource,
-		int attribute, const char *text)
+static void put_message(struct batch *batch, int type, int flags, int family, int resource)
 {
 	struct nlmsghdr *head = (struct nlmsghdr *)(batch->bytes + batch->used);
 	struct nfgenmsg *generic = NLMSG_DATA(head);
-	size_t size = NLMSG_LENGTH(sizeof(*generic));
 
-	memset(head, 0, size);
+	head->nlmsg_len = NLMSG_LENGTH(sizeof(*generic));
 	head->nlmsg_type = (unsigned short)type;
 	head->nlmsg_flags = (unsigned short)(NLM_F_REQUEST | flags);
-	head->nlmsg_seq = sequence;
 	generic->nfgen_family = (unsigned char)family;
 	generic->version = NFNETLINK_V0;
 	generic->res_id = htons((unsigned short)resource);
-	if (text) {
-		struct nlattr *attr = (struct nlattr *)((char *)head + NLMSG_ALIGN(size));
-		size_t length = strlen(text) + 1;
-		attr->nla_type = (unsigned short)attribute;
-		attr->nla_len = (unsigned short)(NLA_HDRLEN + length);
-		memset((char *)attr + NLA_HDRLEN, 0, NLA_ALIGN(length));
-		memcpy((char *)attr + NLA_HDRLEN, text, length);
-		size = NLMSG_ALIGN(size) + NLA_ALIGN(attr->nla_len);
-	}
-	head->nlmsg_len = (unsigned)size;
-	batch->used += NLMSG_ALIGN(size);
+	batch->last = head;
+	batch->used += head->nlmsg_len;
 }
 
-/* The kernel answers the batch's delete with an error message, 0 = done. */
-static int answer(int fd)
+/* Append an attribute to the last message. A nested one has no data: it contains the next `size` bytes. */
+static void put_attribute(struct batch *batch, int type, const void *data, size_t size)
 {
-	char bytes[4096];
+	struct nlattr *attr = (struct nlattr *)(batch->bytes + batch->used);
+	unsigned added = NLA_HDRLEN + (data ? NLA_ALIGN((unsigned)size) : 0);
 
-	for (;;) {
-		ssize_t n = recv(fd, bytes, sizeof(bytes), 0);
-		if (n < 0 && errno == EINTR)
-			continue;
-		if (n < 0)
-			return -errno;
-		unsigned left = (unsigned)n;
-		for (struct nlmsghdr *head = (struct nlmsghdr *)bytes; NLMSG_OK(head, left);
-		     head = NLMSG_NEXT(head, left))
-			if (head->nlmsg_type == NLMSG_ERROR)
-				return ((struct nlmsgerr *)NLMSG_DATA(head))->error;
+	attr->nla_type = (unsigned short)(data ? type : type | NLA_F_NESTED);
+	attr->nla_len = (unsigned short)(NLA_HDRLEN + size);
+	if (data)
+		memcpy(attr + 1, data, size);
+	batch->last->nlmsg_len += added;
+	batch->used += added;
+}
+
+static void begin(struct batch *batch, int request, int flags)
+{
+	memset(batch, 0, sizeof(*batch));
+	put_message(batch, NFNL_MSG_BATCH_BEGIN, 0, AF_UNSPEC, NFNL_SUBSYS_NFTABLES);
+	put_message(batch, NFNL_SUBSYS_NFTABLES << 8 | request, NLM_F_ACK | flags, NFPROTO_INET, 0);
+}
+
+/* The kernel runs a batch and answers inside send(). If the commit fails, it sends that error and also
+ * acknowledges the request (net/netfilter/nfnetlink.c, nfnetlink_rcv_batch). So we read every answer. */
+static int commit(int fd, struct batch *batch)
+{
+	struct {
+		struct nlmsghdr head;
+		struct nlmsgerr body;
+	} answer;
+	int acknowledged = 0, err = 0;
+
+	put_message(batch, NFNL_MSG_BATCH_END, 0, AF_UNSPEC, NFNL_SUBSYS_NFTABLES);
+	if (send(fd, batch->bytes, batch->used, 0) < 0)
+		return -errno;
+	for (ssize_t n; (n = recv(fd, &answer, sizeof(answer), MSG_DONTWAIT)) >= 0;) {
+		if (n != sizeof(answer) || answer.head.nlmsg_type != NLMSG_ERROR)
+			return -EPROTO;
+		acknowledged = 1;
+		err = err ? err : answer.body.error;
 	}
+	if (err)
+		return err;
+	if (errno != EAGAIN)
+		return -errno;
+	return acknowledged ? 0 : -EPROTO;
+}
+
+int cw_table_socket(void)
+{
+	int fd = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_NETFILTER);
+
+	return fd < 0 ? -errno : fd;
+}
+
+int cw_table_add_connection(int fd, const char *name, const struct cw_connection *connection)
+{
+	/* A key is address . port . address . port, each padded to four bytes. */
+	size_t width = connection->family == AF_INET ? 4 : 16, half = width + 4, size = 2 * half;
+	struct batch batch;
+
+	if (strlen(name) >= NFT_TABLE_MAXNAMELEN)
+		return -EINVAL;
+	begin(&batch, NFT_MSG_NEWSETELEM, NLM_F_CREATE);
+	put_attribute(&batch, NFTA_SET_ELEM_LIST_TABLE, name, strlen(name) + 1);
+	put_attribute(&batch, NFTA_SET_ELEM_LIST_SET, width == 4 ? "conns4" : "conns6", sizeof("conns4"));
+	put_attribute(&batch, NFTA_SET_ELEM_LIST_ELEMENTS, NULL, 2 * (size + 3 * NLA_HDRLEN));
+	for (size_t direction = 0; direction < 2; direction++) {
+		char key[40] = { 0 };
+
+		for (size_t end = 0; end < 2; end++) {
+			char *at = key + (end ^ direction) * half;
+			uint16_t port = htons(connection->end[end].port);
+
+			memcpy(at, connection->end[end].address, width);
+			memcpy(at + width, &port, sizeof(port));
+		}
+		put_attribute(&batch, NFTA_LIST_ELEM, NULL, size + 2 * NLA_HDRLEN);
+		put_attribute(&batch, NFTA_SET_ELEM_KEY, NULL, size + NLA_HDRLEN);
+		put_attribute(&batch, NFTA_DATA_VALUE, key, size);
+	}
+	return commit(fd, &batch);
 }
 
 int cw_table_delete(const char *name)
 {
-	struct batch batch = { .used = 0 };
-	struct sockaddr_nl kernel = { .nl_family = AF_NETLINK };
-	struct timeval limit = { .tv_sec = 5 };
+	struct batch batch;
 
 	if (strlen(name) >= NFT_TABLE_MAXNAMELEN)
 		return -EINVAL;
-	int fd = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_NETFILTER);
+	int fd = cw_table_socket();
 	if (fd < 0)
-		return -errno;
-	setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof(limit));
-	put(&batch, NFNL_MSG_BATCH_BEGIN, 0, BATCH_BEGIN, AF_UNSPEC, NFNL_SUBSYS_NFTABLES, 0, NULL);
-	put(&batch, (NFNL_SUBSYS_NFTABLES << 8) | NFT_MSG_DELTABLE, NLM_F_ACK, DELETE, NFPROTO_INET, 0,
-	    NFTA_TABLE_NAME, name);
-	put(&batch, NFNL_MSG_BATCH_END, 0, BATCH_END, AF_UNSPEC, NFNL_SUBSYS_NFTABLES, 0, NULL);
-	int err = sendto(fd, batch.bytes, batch.used, 0, (struct sockaddr *)&kernel, sizeof(kernel)) < 0 ?
-			  -errno :
-			  answer(fd);
+		return fd;
+	begin(&batch, NFT_MSG_DELTABLE, 0);
+	put_attribute(&batch, NFTA_TABLE_NAME, name, strlen(name) + 1);
+	int err = commit(fd, &batch);
 	close(fd);
 	return err;
 }
