@@ -23,6 +23,7 @@ import grpc
 
 from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.page_workers.process import backend_modules
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.node import topics
@@ -73,7 +74,12 @@ _INHERITED_SETTINGS = re.compile("_(AUDIT_|IGNORE_CPU_FLAGS|STRICT_START|TRUSTED
 """Matches the names of the environment variables through which an agent passes some of its own settings on to
 its workers: those of the audit trail, `ignore_cpu_flags`, `strict_start`, `trusted_owners` and `uploads`.
 """
-_S3 = ("cw_snapshot.storage.backends.s3",)
+_FIRST_SPAWNER = timedelta(seconds=5)
+"""How long a new agent waits before it starts the process that forks its workers. A lab starts many agents
+together, and may never use some.
+"""
+_SPAWNER_CHECK = timedelta(seconds=30)
+"""How often an idle agent checks that process. A check reads the status of about 700 files."""
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """Who made the gRPC call that this thread is answering: the client's address, and the user for whom
 it acts.
@@ -174,6 +180,13 @@ class Agent:
             from cw_snapshot.coordinator.node import cache_service
 
             cache_service.start(self._node, self._settings, address)
+
+    def keep_workers_ready(self) -> None:
+        """Keep the process that forks workers running, with the imports that the repository needs."""
+        needs = backend_modules(self._settings.repository)
+        self.workers.keep_ready(
+            needs, lambda: bool(self._under_way), after=_FIRST_SPAWNER, every=_SPAWNER_CHECK
+        )
 
     def _exempt_agent_port(self) -> None:
         """Exempt the agents' port from the nftables rules that redirect a restored job's old addresses to its
@@ -427,7 +440,7 @@ class Agent:
         ours, theirs = socket.socketpair()
         frames = FramedSocket(ours)
         with theirs:
-            worker = self.workers.start(theirs, _S3 if begin.repository.startswith("s3://") else ())
+            worker = self.workers.start(theirs, backend_modules(begin.repository))
         frames.send(wire.ToNode(reply=json.dumps(caller)))
         frames.send(first)
         forwarding = threading.Thread(target=_forward, args=(messages, frames), daemon=True)

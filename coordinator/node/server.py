@@ -5,7 +5,6 @@ from __future__ import annotations
 import resource
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -22,10 +21,6 @@ from cw_snapshot.errors import CwError, ExitCode
 _THREADS = 1 << 16
 """The most threads with which an agent answers gRPC calls. Threads are made on demand, and the number is so
 high that no call waits for one; coordinator/node/quotas/calls.py limits the calls instead.
-"""
-_WARM_AFTER = timedelta(seconds=5)
-"""How long a new agent waits before it starts the process that forks its workers. A lab starts many agents
-together, and may never use some.
 """
 
 
@@ -85,6 +80,6 @@ def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[],
     agent.start_services(address)
     checkup.note_listener(identity, address)
     server.start()
-    agent.workers.warm(_WARM_AFTER)
+    agent.keep_workers_ready()
     ready()
     return server

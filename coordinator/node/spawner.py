@@ -3,8 +3,12 @@
 The agent can't fork them itself, because gRPC runs threads in it. So it keeps one *spawner*: the worker's
 program with the arguments `spawner NODE FD STARTED`. A request on FD names modules to import and carries two
 sockets: the worker's connection, and a *ticket*. The worker writes its pid to the ticket, and at the end its
-exit status; the spawner repeats that status, or names the signal. Running agents rely on this across an
+exit status; the spawner repeats that status, or names the signal. A request that begins with `load`
+instead of `fork` starts no worker, and is answered with `loaded`. Running agents rely on this across an
 upgrade.
+
+The spawner is told nothing but names of modules. Keys and callers' identities go straight to a worker, which
+also reads the settings anew.
 
 Workers depend on neither the spawner nor the agent. multiprocessing's fork server would take its own death
 for that of its children, and would serve old code after an upgrade.
@@ -72,19 +76,36 @@ class WorkerLauncher:
         self._environment = {**environment, "OPENBLAS_NUM_THREADS": "1"}
         self._lock = threading.RLock()
         self._requests: socket.socket | None = None
+        self._needs: set[str] = set()
+        """The modules that any worker has needed. A new spawner imports them ahead."""
+        self._closed = threading.Event()
 
-    def warm(self, after: timedelta) -> None:
-        """Start the spawner, the process that forks workers, after this delay, unless a worker is needed
-        sooner.
+    def keep_ready(
+        self, needs: Iterable[str], is_busy: Callable[[], bool], *, after: timedelta, every: timedelta
+    ) -> None:
+        """In the background, start the spawner, and replace it when it has died or is out of date.
+
+        :param needs: modules that workers will probably import.
+        :param is_busy: whether an operation is under way. Nothing is started then, because the imports would
+            compete with it.
+        :param after: the delay of the first start, unless a worker is needed sooner.
+        :param every: the time between two checks.
         """
+        self._needs.update(needs)
 
-        def start() -> None:
-            with self._lock, suppress(OSError):  # the first operation tries again, and reports
-                self._spawner()
+        def check() -> None:
+            delay = after
+            while not self._closed.wait(delay.total_seconds()):
+                delay = every
+                with suppress(OSError), self._lock:  # the next operation tries again, and reports
+                    if not (is_busy() or self._closed.is_set()):
+                        # A spawner of an older release forks all the same, and that worker ends at once.
+                        nobody, unused = socket.socketpair()
+                        nobody.close()
+                        with unused:
+                            self._request("load", unused)
 
-        timer = threading.Timer(after.total_seconds(), start)
-        timer.daemon = True
-        timer.start()
+        threading.Thread(target=check, name="spawner-check", daemon=True).start()
 
     def start(
         self, connection: socket.socket, needs: Iterable[str] = ()
@@ -95,12 +116,10 @@ class WorkerLauncher:
             ones.
         :raises OSError: no process can be started.
         """
-        request = " ".join(["fork", *needs]).encode()
         with self._lock:
-            for _ in range(2):  # the first spawner may be dead or out of date
-                if worker := self._fork(request, connection):
-                    return worker
-                self.close()
+            self._needs.update(needs)
+            if worker := self._request("fork", connection):
+                return worker
         # An upgrade is under way, or the installed release has no spawner.
         return self._run(connection, str(connection.fileno()), self._node)
 
@@ -108,20 +127,31 @@ class WorkerLauncher:
         """Let the spawner, the process that forks workers, exit, as it does when this process ends. Workers
         run on.
         """
+        self._closed.set()
+        self._dismiss()
+
+    def _dismiss(self) -> None:
         with self._lock:
             if self._requests is not None:
                 self._requests.close()
                 self._requests = None
 
-    def _fork(self, request: bytes, connection: socket.socket) -> ForkedWorker | None:
-        ticket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with suppress(OSError):
-            with theirs:
-                socket.send_fds(self._spawner(), [request], [connection.fileno(), theirs.fileno()])
-            word, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
-            if word == b"pid":
+    def _request(self, verb: str, connection: socket.socket) -> ForkedWorker | None:
+        """Have a spawner that is up to date answer a request. Return the worker, if it has forked one."""
+        request = " ".join([verb, *self._needs]).encode()
+        for _attempt in range(2):  # the first spawner may be dead or out of date
+            ticket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            word = pid = b""
+            with suppress(OSError):
+                with theirs:
+                    socket.send_fds(self._spawner(), [request], [connection.fileno(), theirs.fileno()])
+                word, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
+            if word == b"pid" and verb == "fork":
                 return ForkedWorker(int(pid), ticket)
-        ticket.close()
+            ticket.close()
+            if word:
+                break
+            self._dismiss()
         return None
 
     def _spawner(self) -> socket.socket:
@@ -220,6 +250,11 @@ def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int
         if not request or not code.load(request.decode().split()[1:]):
             return None
         connection, ticket = fds
+        if request.startswith(b"load"):
+            _write_ticket(ticket, "loaded")
+            os.close(connection)
+            os.close(ticket)
+            continue
         gc.freeze()  # or a worker's collections would copy every page
         if (pid := os.fork()) == 0:
             for pidfd, (_, other) in workers.items():

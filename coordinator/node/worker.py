@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
@@ -64,6 +64,8 @@ from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.errors import CwError
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.legacy.coordinator_claims import WireBroker
+from cw_snapshot.snapshot.criu import binary, images
+from cw_snapshot.snapshot.native import bundle_dir
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
@@ -381,12 +383,24 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
     return job_lock(lock, begin.job)
 
 
+def _load_criu_messages() -> None:
+    """Import the protobuf classes of the bundled criu, for all workers. The spawner notices when their files
+    are replaced. Any other criu is left for each worker to find, because a bundle may be installed later.
+    """
+    with suppress(CwError, OSError, ImportError):  # the worker that needs them reports why
+        if binary.bundled_criu(bundle_dir()):
+            binary.rpc()
+            images.load_restore_messages()
+            images.message("pagemap", "pagemap_entry")
+
+
 def main(arguments: Sequence[str]) -> int:
     """The worker's entry point. Exits with 0 even if the operation failed, because the error has been sent to
     the coordinator.
     """
     if arguments[0] == spawner.SPAWNER:
         ignore_signals()
+        _load_criu_messages()
         return spawner.serve(arguments, main, _PARTICIPANT_MODULES)
     frames = FramedSocket(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()

@@ -1,4 +1,4 @@
-"""The control groups that limit a process: how much memory and how many tasks are left to it.
+"""The control groups that limit a process: how much memory, CPU time and how many tasks are left to it.
 
 Both versions: memory.max and pids.max of version 2 (Documentation/admin-guide/cgroup-v2.rst),
 memory.limit_in_bytes and pids.max of version 1 (cgroup-v1/memory.rst, pids.rst). The limit of an outer group
@@ -9,6 +9,7 @@ callers decide.
 from __future__ import annotations
 
 import errno
+import math
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -222,6 +223,20 @@ def swap_left(places: Iterable[Path]) -> int:
         with suppress(OSError):
             left = min(left, _number(folder / "memory.swap.max") - _number(folder / "memory.swap.current"))
     return max(0, left)
+
+
+def cpu_quota(places: Iterable[Path]) -> float:
+    """Return how many CPUs' worth of time a process may use, given the folders of its cgroup and that
+    cgroup's ancestors; infinite if none has a quota.
+    """
+    least = math.inf
+    for folder in places:
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError):
+                quota, period = " ".join((folder / name).read_text() for name in names).split()
+                if quota not in ("max", "-1"):
+                    least = min(least, int(quota) / int(period))
+    return least
 
 
 def pids_group(folder: Path) -> PidsGroup | None:

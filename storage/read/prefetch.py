@@ -5,8 +5,9 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +22,9 @@ from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits,
 
 _HUGE_PAGE = 2 << 20
 _LAST_READ_SECONDS = 1.0
+
+PrefetchedReads = dict[PackRead, "Future[NDArray[np.uint8] | None]"]
+"""For each read that a prefetcher has begun, its decoded chunks, back to back; None if it fails."""
 
 
 class Prefetcher:
@@ -47,8 +51,7 @@ class Prefetcher:
         self._index = index
         self._table = table
         self._monitor = PipelineMonitor()
-        self._paused = False
-        self._decoded: dict[PackRead, NDArray[np.uint8]] = {}
+        self._begun: PrefetchedReads = {}
         self._thread = threading.Thread(target=self._run, args=(threads, memory), name="cw-head", daemon=True)
         self._thread.start()
 
@@ -74,31 +77,26 @@ class Prefetcher:
         backend = repository.backend.with_cancellation(self._monitor.failed)
         fetcher = ChunkFetcher(backend, self._index, self._table, repository.config.key, repository.cipher)
 
-        def decode(read: PackRead) -> None:
-            with self._monitor.changed:
-                self._monitor.wait(lambda: not self._paused)
+        def decode(read: PackRead) -> NDArray[np.uint8]:
             # Not malloc: the kernel must get this memory back as the sinks fill.
             room = mmap.mmap(-1, self._buffer_size(read), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             with suppress(OSError):  # a kernel without huge pages
                 room.madvise(mmap.MADV_HUGEPAGE)
             chunks = np.frombuffer(room, np.uint8)
             fetcher.decode(read, chunks)
-            self._decoded[read] = chunks
+            return chunks
 
-        return decode
+        def work(read: PackRead) -> None:
+            with self._monitor.changed:  # so that no read begins after `hand_over`
+                self._monitor.check()
+                result = self._begun[read] = Future()
+            chunks = None
+            try:
+                chunks = decode(read)
+            finally:
+                result.set_result(chunks)
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Pause prefetching while more urgent work runs. Prefetching faults in fresh memory, so it pays off
-        only on idle cores.
-        """
-        self._paused = True
-        try:
-            yield
-        finally:
-            with self._monitor.changed:
-                self._paused = False
-                self._monitor.changed.notify_all()
+        return work
 
     def wait(self) -> None:
         """Wait until prefetching has ended: all chunks that fit in its memory limit are read and
@@ -112,14 +110,14 @@ class Prefetcher:
         """
         self._monitor.fail(StoppedError(what="prefetching was cancelled"))
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
-        self._decoded = {}
+        self._begun = {}
 
-    def hand_over(self, table: ChunkTable) -> dict[PackRead, NDArray[np.uint8]]:
-        """Stop prefetching, and return the chunks decompressed so far, back to back, keyed by the read of a
-        pack that fetched them. The result is empty if `table`, the chunks that the restore now wants, differs
-        from the chunks that were to be prefetched.
+    def hand_over(self, table: ChunkTable) -> PrefetchedReads:
+        """Begin no more reads, and return those begun so far. It does not wait for the last of them, because
+        the restore's other threads would be idle meanwhile. The result is empty if `table`, the chunks that
+        the restore now wants, differs from the chunks that were to be prefetched.
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
-        self.wait()
-        decoded, self._decoded = self._decoded, {}
-        return decoded if np.array_equal(table.ids, self._table.ids) else {}
+        with self._monitor.changed:
+            begun, self._begun = self._begun, {}
+        return begun if np.array_equal(table.ids, self._table.ids) else {}

@@ -63,7 +63,7 @@ _MIN_FETCHERS = 4
 """The fewest threads that fetch from the store, because a single request does not saturate a network."""
 
 _Fetched = tuple[PackRead, Bytes, NDArray[np.uint8] | None]
-"""A read, its bytes, and the buffer that they may lie in; no buffer if its chunks were prefetched."""
+"""A read, its bytes, and the buffer that they may lie in. Without a buffer, they are prefetched chunks."""
 
 ProgressCallback = Callable[[int, int], None]
 """A callback that is given the bytes processed so far, and the total to process."""
@@ -252,8 +252,8 @@ class TreeReader:
         )
 
         def fetch(read: PackRead) -> _Fetched:
-            if read in decoded:
-                return read, b"", None
+            if read in decoded and (chunks := decoded.pop(read).result()) is not None:
+                return read, chunks.data, None
             try:
                 room = rooms.pop()
             except IndexError:
@@ -267,7 +267,7 @@ class TreeReader:
             def work(fetched: _Fetched) -> None:
                 read, stored, room = fetched
                 if room is None:
-                    delivery.write(read.rows, decoded.pop(read))
+                    delivery.write(read.rows, np.frombuffer(stored, np.uint8))
                 else:
                     fetcher.deliver(read, stored, delivery)
                     if len(rooms) < window.size + threads:  # the window may have shrunk

@@ -107,7 +107,12 @@ def test_a_worker_that_dies_loses_only_the_snapshot(engine: Engine, store: SlowS
 
     engine.take("job")
     engine.stop("job")
-    engine.restore("latest:job")
+    store.hold(rb"GET \S*/packs/")  # so that no process of the job exists yet
+    restoring = engine.start("restore", "latest:job")
+    for pid in two_workers(restoring):
+        assert servers.KEYS["AWS_SECRET_ACCESS_KEY"].encode() not in Path(f"/proc/{pid}/environ").read_bytes()
+    store.release()
+    assert restoring.wait() == 0
     both_go_on(engine)
     engine.assert_clean()
 

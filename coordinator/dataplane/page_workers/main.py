@@ -1,16 +1,18 @@
 """The program of a page worker: it runs the one task that its parent sends.
 
-python -I -m cw_snapshot.coordinator.dataplane.page_workers.main FD PARENT
+python -I -m cw_snapshot.coordinator.dataplane.page_workers.main FD PARENT [MODULE...]
 
-A worker ignores SIGINT, SIGTERM and SIGHUP.
+It imports the modules while it waits for its task. A worker ignores SIGINT, SIGTERM and SIGHUP.
 """
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import os
 import signal
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -32,7 +34,7 @@ from cw_snapshot.legacy.module_names import present_name
 _PR_SET_PDEATHSIG = 1
 
 
-def main(fd: int, parent_pid: int, started_as: str) -> NoReturn:
+def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> NoReturn:
     """:param started_as: the name by which the parent has started this module."""
     LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != parent_pid:
@@ -40,12 +42,16 @@ def main(fd: int, parent_pid: int, started_as: str) -> NoReturn:
     ignore_signals()  # the parent decides what they mean
     Path("/proc/self/comm").write_text("cw-pages")
     forbid_core_dumps()
+    for name in modules:
+        with suppress(ImportError):  # the task reports it
+            importlib.import_module(name)
     has_released_parent = present_name(started_as) != started_as
     connection = ReleasedConnection(fd) if has_released_parent else Connection(fd)
     parent = ParentLink(connection)
     last: TaskDone[object] | TaskFailed
     try:
         assignment: Assignment = connection.recv()
+        parent.receive_descriptors(assignment.descriptors)
         os.environ.update(assignment.variables)
         last = TaskDone(assignment.task.run(parent))
     except (CwError, OSError) as error:
@@ -58,4 +64,4 @@ def main(fd: int, parent_pid: int, started_as: str) -> NoReturn:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), __spec__.name)
+    main(int(sys.argv[1]), int(sys.argv[2]), __spec__.name, sys.argv[3:])

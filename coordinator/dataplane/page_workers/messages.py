@@ -6,8 +6,11 @@ has their socket.
 
 from __future__ import annotations
 
+import errno
+import os
+import socket
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
@@ -23,6 +26,19 @@ class ParentLink:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._sending, self._asking = threading.Lock(), threading.Lock()
+        self._descriptors: dict[int, int] = {}
+
+    def receive_descriptors(self, numbers: Iterable[int]) -> None:
+        """Receive the descriptors that have these numbers in the parent."""
+        with socket.socket(fileno=os.dup(self._connection.fileno())) as link:
+            for number in numbers:
+                if not (received := socket.recv_fds(link, 1, 1)[1]):
+                    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))  # the kernel has dropped it
+                self._descriptors[number] = received[0]
+
+    def descriptor(self, number: int) -> int:
+        """Return this process's number for a descriptor of the parent. An inherited one has the same."""
+        return self._descriptors.get(number, number)
 
     def tell(self, message: object) -> None:
         """Send a message that needs no answer."""
@@ -37,7 +53,7 @@ class ParentLink:
 
 
 class WorkerTask(Protocol[Result_co]):
-    """The work of one page worker. It is pickled; descriptors in it keep their numbers."""
+    """The work of one page worker. It is pickled; descriptors in it have the parent's numbers."""
 
     def run(self, parent: ParentLink) -> Result_co:
         """Do the work, in the worker's main thread, before it has any other."""
@@ -51,6 +67,8 @@ class Assignment:
     task: WorkerTask[object]
     variables: Mapping[str, str] = field(repr=False)
     """The environment variables that may hold the store's credentials."""
+    descriptors: tuple[int, ...] = ()
+    """The parent's numbers of the descriptors that follow on the socket, each with one byte."""
 
 
 @dataclass(frozen=True)

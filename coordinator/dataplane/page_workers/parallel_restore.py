@@ -1,14 +1,15 @@
 """Restoring a tree's pages with page workers for its large streams.
 
-Each worker gets a manifest of only its pages, their packs' entries, and the descriptors to write to.
+Each worker gets a manifest of only its pages, their packs' entries, and the descriptors to write to. The
+workers start before those exist, so that their imports are done when the pages can be written.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from functools import partial
 
 from cw_snapshot.coordinator.config.open_repository import repository_url
@@ -18,6 +19,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.process import (
     MOST_THREADS,
     PROCESS_BYTES,
     PageWorker,
+    backend_modules,
     needs_worker,
 )
 from cw_snapshot.coordinator.dataplane.page_workers.restore_task import RestoreTask
@@ -61,10 +63,30 @@ class ParallelRestore:
         self._most_workers = min(settings.threads, settings.upload_limit, memory // LEAST_SHARE)
         self._done: dict[int, int] = {}
         self._lock = threading.Lock()
+        self._waiting: list[PageWorker] = []
 
     def is_large(self, name: str) -> bool:
         """Return whether workers write this stream, so that it must not be prefetched."""
         return self._most_workers > 0 and needs_worker(self._bytes(name), self._settings)
+
+    def start_workers(self, names: Iterable[str]) -> None:
+        """Start the workers that :meth:`restore_pages` will need for these streams. The calling thread must
+        live until then. If the restore ends earlier, call :meth:`close`.
+        """
+        large = list(filter(self.is_large, names))
+        modules = (RestoreTask.__module__, *backend_modules(self._settings.repository))
+        with suppress(OSError):  # a limit on tasks or memory: this process writes the missing workers' parts
+            for _ in large[: self._most_workers]:
+                self._waiting.append(PageWorker(", ".join(large), modules=modules))
+
+    def close(self) -> None:
+        """End the workers that have got no task."""
+        while worker := self._next_worker():
+            worker.close()
+
+    def _next_worker(self) -> PageWorker | None:
+        with self._lock:
+            return self._waiting.pop() if self._waiting else None
 
     def restore_pages(
         self, sinks: Mapping[str, PageSink], progress: Progress, prefetcher: Prefetcher | None
@@ -94,11 +116,12 @@ class ParallelRestore:
                 self._done[number] = done
                 progress(sum(self._done.values()), total)
 
-        tasks = self._tasks(large)
-        work = [partial(here, progress=partial(count, 0))]
-        work += [partial(self._run, task, partial(count, n), monitor) for n, task in enumerate(tasks, 1)]
-        with suppress(StoppedError):  # another thread has seen the first error before this one
-            run_workers(monitor, work, lambda: lambda one: one(), name="cw-parts", threads=len(work))
+        with closing(self):  # few packs make fewer parts than there are workers
+            tasks = self._tasks(large)
+            work = [partial(here, progress=partial(count, 0))]
+            work += [partial(self._run, task, partial(count, n), monitor) for n, task in enumerate(tasks, 1)]
+            with suppress(StoppedError):  # another thread has seen the first error before this one
+                run_workers(monitor, work, lambda: lambda one: one(), name="cw-parts", threads=len(work))
         if monitor.failure is not None:
             raise monitor.failure
 
@@ -126,12 +149,10 @@ class ParallelRestore:
 
     def _run(self, task: RestoreTask, count: Callable[..., None], monitor: PipelineMonitor) -> None:
         descriptors = {one.fd for several in task.destinations.values() for one in several}
-        try:
-            worker = PageWorker(", ".join(task.destinations), descriptors)
-        except OSError:  # a limit on tasks or memory
+        if (worker := self._next_worker()) is None:
             task.write(self._repository, count)
             return
         with worker:
-            sources = worker.run(task, count, monitor.check)
+            sources = worker.run(task, count, monitor.check, descriptors)
         with self._lock:
             self.source_bytes.update(sources)

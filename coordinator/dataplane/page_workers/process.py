@@ -63,16 +63,22 @@ def needs_worker(nbytes: int, settings: Settings) -> bool:
     return 0 < settings.page_worker_size <= nbytes
 
 
+def backend_modules(url: str | None) -> tuple[str, ...]:
+    """Return the slow modules that opening this repository imports, for a worker to import ahead."""
+    return ("cw_snapshot.storage.backends.s3",) if (url or "").lower().startswith("s3://") else ()
+
+
 class PageWorker:
-    """One worker process. Use it as a context manager, in the thread that created it: the kernel kills the
-    worker when that thread ends.
+    """One worker process. Use it as a context manager. The kernel kills the worker when the thread that
+    created it ends. It has no keys or credentials until :meth:`run`.
 
     :param stream: what it works on, for errors.
     :param descriptors: those that it inherits.
+    :param modules: what it imports while it waits for its task.
     :raises OSError: no process can be started.
     """
 
-    def __init__(self, stream: str, descriptors: Collection[int]) -> None:
+    def __init__(self, stream: str, descriptors: Collection[int] = (), modules: Collection[str] = ()) -> None:
         from multiprocessing.connection import Connection  # most takes have no worker
 
         self._stream = stream
@@ -80,7 +86,7 @@ class PageWorker:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._process = subprocess.Popen(
-                [sys.executable, *_PROGRAM, str(theirs.fileno()), str(os.getpid())],
+                [sys.executable, *_PROGRAM, str(theirs.fileno()), str(os.getpid()), *modules],
                 pass_fds=[theirs.fileno(), *descriptors],
                 env={**environment, "OPENBLAS_NUM_THREADS": "1"},
                 stdin=subprocess.DEVNULL,
@@ -89,14 +95,25 @@ class PageWorker:
             )
             self._connection = Connection(ours.detach())
 
-    def run(self, task: WorkerTask[T], handle: Callable[[object], object], check: Callable[[], None]) -> T:
+    def run(
+        self,
+        task: WorkerTask[T],
+        handle: Callable[[object], object],
+        check: Callable[[], None],
+        descriptors: Collection[int] = (),
+    ) -> T:
         """Have the worker run `task`, and return its result or raise its error.
 
         :param handle: gets each of the task's messages, and returns the answer; None if it expects none.
         :param check: called often; raises if the work is no longer needed.
+        :param descriptors: those of the task that were opened after the worker's start.
         :raises PageWorkerDiedError: the worker has ended without a result.
         """
-        self._send(Assignment(task, {k: v for k, v in os.environ.items() if k.startswith("AWS_")}))
+        variables = {k: v for k, v in os.environ.items() if k.startswith("AWS_")}
+        self._send(Assignment(task, variables, tuple(descriptors)))
+        with suppress(ConnectionError), socket.socket(fileno=os.dup(self._connection.fileno())) as link:
+            for fd in descriptors:
+                socket.send_fds(link, [b"\0"], [fd])
         while True:
             check()
             if not self._connection.poll(STATUS_SECONDS):
@@ -116,6 +133,10 @@ class PageWorker:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Kill the worker, and wait for its end. Idempotent."""
         self._process.kill()
         self._process.wait()
         self._connection.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from cw_snapshot._system.destinations import Destination
 from cw_snapshot.coordinator.dataplane.cache.read_backend import NearestFirstBackend
@@ -41,7 +41,11 @@ class RestoreTask:
                 parent.tell(done)
 
         backend = self.open_backend()
-        self.write(Repository(backend, self.config), progress)
+        destinations = {
+            name: [replace(one, fd=parent.descriptor(one.fd)) for one in several]
+            for name, several in self.destinations.items()
+        }
+        replace(self, destinations=destinations).write(Repository(backend, self.config), progress)
         return backend.source_bytes if isinstance(backend, NearestFirstBackend) else {}
 
     def write(self, repository: Repository, progress: Callable[[int, int], None]) -> None:

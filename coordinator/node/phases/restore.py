@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
+from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
@@ -92,6 +96,11 @@ class NcclNotRestoredError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+def _staged_families(reader: TreeReader) -> dict[str, int]:
+    """Return the sizes of the streams of shared pages that are written into criu's memory, by name."""
+    return {n: s.size for n, s in reader.streams.items() if s.size and is_worth_staging(n, s.size)}
+
+
 class RestoreParticipant(Participant):
     """Restores one tree. Until the last phase, COMPLETE, the tree dies with this process."""
 
@@ -105,6 +114,7 @@ class RestoreParticipant(Participant):
         self._reader: TreeReader | None = None
         self._parallel: ParallelRestore | None = None
         self._prefetcher: Prefetcher | None = None
+        self._prefetch: Callable[[list[str]], Prefetcher] | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
         self._log = Path()
@@ -199,8 +209,11 @@ class RestoreParticipant(Participant):
         self._parallel = ParallelRestore(
             repository, reader, request.manifest, self._settings, memory, self._context.open_caches
         )
-        if not request.plan_only and self._settings.threads > 1:
-            self._start_prefetch(reader, self._parallel, memory)
+        if not request.plan_only:
+            if threads := prefetch_threads(repository.backend, self._settings.threads):
+                self._prefetch = partial(reader.prefetch, threads=threads, memory=memory)
+            self._parallel.start_workers(n for n in reader.streams if n.startswith(("pages/", "gpu/")))
+            self._start_prefetch(list(_staged_families(reader)))
         findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)
         volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
         findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
@@ -216,21 +229,22 @@ class RestoreParticipant(Participant):
             "files": [d.to_json() for d in decisions if d.act is not FileAction.USE],
         }
 
-    def _start_prefetch(self, reader: TreeReader, parallel: ParallelRestore, memory: int) -> None:
-        """Start fetching and decompressing the snapshot's pages in background threads. This uses cores that
-        would be idle while the restore checks files and criu rebuilds the skeleton.
+    def _start_prefetch(self, families: list[str]) -> None:
+        """Start fetching and decompressing the pages that are written next, in background threads: those of
+        these families, or without any the processes' own. This uses cores that would be idle while the
+        restore checks files and criu rebuilds the skeleton.
         """
-        self._prefetcher = reader.prefetch(
-            [name for name in reader.streams if name.startswith("pages/") and not parallel.is_large(name)],
-            threads=self._settings.threads - 1,
-            memory=memory,
-        )
+        assert self._parallel is not None
+        if self._prefetch:
+            streams = self._restoring[1].streams
+            own = [n for n in streams if n.startswith("pages/") and not self._parallel.is_large(n)]
+            self._prefetcher = self._prefetch(families or own)
 
     def _fetch(self) -> None:
         node, reader = self._restoring
         make_private_dir(self._log.parent)
-        sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
-        families = {name: sizes.pop(name) for name in list(sizes) if is_worth_staging(name, sizes[name])}
+        families = _staged_families(reader)
+        sizes = {n: s.size for n, s in reader.streams.items() if s.size is not None and n not in families}
         reader.restore_pages(node.image_sinks(sizes), threads=self._settings.threads)
 
         def write_stored(record: FileRecord, target: int) -> None:
@@ -242,9 +256,9 @@ class RestoreParticipant(Participant):
 
         node.prepare(write_stored, self._request.snapshot)
         if families:
-            alone = self._prefetcher.paused() if self._prefetcher else nullcontext()
-            with node.family_sinks(families) as sinks, alone:
-                reader.restore_pages(sinks, threads=self._settings.threads)
+            with node.family_sinks(families) as sinks:
+                reader.restore_pages(sinks, threads=self._settings.threads, prefetcher=self._prefetcher)
+                self._start_prefetch([])
 
     def _skeleton(self) -> None:
         node, reader = self._restoring
@@ -270,7 +284,6 @@ class RestoreParticipant(Participant):
     def _pages(self) -> RestorePagesResult:
         node, _ = self._restoring
         assert self._parallel is not None
-        node.unlock()  # every tree has its sockets
         written = 0
 
         def progress(done: int, total: int) -> None:
@@ -278,7 +291,10 @@ class RestoreParticipant(Participant):
             written = total
             self._context.progress(done, total)
 
-        self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
+        with ThreadPoolExecutor(1, "unlock") as aside:  # nft mostly waits for the kernel
+            unlocked = aside.submit(node.unlock)  # every tree has its sockets
+            self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
+        unlocked.result()
         node.fill()
         if self._guarding:
             self._guarding.confirm()
@@ -411,6 +427,8 @@ class RestoreParticipant(Participant):
         self.stopped_since = None
         if self._prefetcher is not None:
             self._prefetcher.cancel()
+        if self._parallel is not None:
+            self._parallel.close()
         if self._node is not None:
             self._context.keep_log(self._node.log, error)
             if isinstance(error, CwError):

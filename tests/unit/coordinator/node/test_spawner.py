@@ -7,13 +7,16 @@ import os
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.coordinator.node.spawner import COMM, WorkerLauncher
+from cw_snapshot.snapshot.kernel import procfs
 from tests.support.engine import eventually
 
 PROGRAM = """
@@ -89,6 +92,64 @@ def test_the_first_worker_after_an_upgrade_is_new(workers: WorkerLauncher, tmp_p
     after = Started(workers)
     assert (before.release, after.release, after.loaded) == ("old", "newer", ["release"])
     assert before.end(0) == after.end(0) == 0
+
+
+class KeptReady:
+    """A launcher whose checks the test counts, and for which it pretends that an operation runs."""
+
+    def __init__(self, workers: WorkerLauncher, *needs: str) -> None:
+        self.busy, self._checks = False, threading.Semaphore(0)
+        workers.keep_ready(needs, self._is_busy, after=timedelta(), every=timedelta(milliseconds=10))
+
+    def _is_busy(self) -> bool:
+        self._checks.release()
+        return self.busy
+
+    def after_a_check(self, tmp_path: Path) -> list[int]:
+        """Return the test's spawners, once a whole check has run."""
+        while self._checks.acquire(blocking=False):
+            pass
+        assert self._checks.acquire(timeout=30) and self._checks.acquire(timeout=30)
+        found = []
+        for pid in procfs.children(os.getpid()):
+            with suppress(OSError):
+                if bytes(tmp_path) in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    found.append(pid)
+        return found
+
+
+@pytest.mark.parametrize("event", ["death", "upgrade"])
+def test_the_spawner_is_replaced_between_operations(
+    workers: WorkerLauncher, tmp_path: Path, event: str
+) -> None:
+    kept = KeptReady(workers, "colorsys")
+    (first,) = kept.after_a_check(tmp_path)
+    assert kept.after_a_check(tmp_path) == [first] and not procfs.children(first)
+
+    kept.busy = True
+    kept.after_a_check(tmp_path)
+    if event == "death":
+        os.kill(first, signal.SIGKILL)
+    else:
+        (tmp_path / "release.py").write_text("NAME = 'newer'")
+    assert set(kept.after_a_check(tmp_path)) <= {first}
+
+    kept.busy = False
+    (second,) = set(kept.after_a_check(tmp_path)) - {first}
+    worker = Started(workers)
+    assert (worker.parent, worker.loaded) == (second, ["release", "colorsys"])
+    assert worker.release == ("old" if event == "death" else "newer")
+    assert worker.end(0) == 0
+    workers.close()
+    eventually("it ends with its agent", lambda: not Path(f"/proc/{second}").exists())
+
+
+def test_a_new_spawner_imports_what_earlier_workers_needed(workers: WorkerLauncher) -> None:
+    first = Started(workers, "colorsys")
+    os.kill(first.parent, signal.SIGKILL)
+    second = Started(workers)
+    assert second.parent != first.parent and "colorsys" in second.loaded
+    assert first.end(0) == second.end(0) == 0
 
 
 def test_a_release_without_a_spawner(workers: WorkerLauncher, tmp_path: Path) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 
 import pytest
 
 from cw_snapshot.storage.backends.backend import WHOLE_PACK
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import ChunkDamagedError
+from cw_snapshot.storage.errors import ChunkDamagedError, StoreError
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
@@ -43,13 +44,37 @@ def test_the_pour_reads_only_what_is_left(
     counting = FaultyBackend(backend, before=lambda *call: calls.append(call))
     tree = TreeReader(over(repository, counting), store(repository, STREAMS))
     prefetcher = tree.prefetch([early], threads=2, memory=memory)
-    with prefetcher.paused():
-        sink = PageRecorder()
+    sink = PageRecorder()
     prefetcher.wait()
     calls.clear()
     tree.restore_pages({"one": sink}, threads=2, prefetcher=prefetcher)
     assert sink.pages == pages_of(STREAMS["one"])
     assert (not calls) == is_complete
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_pour_begins_while_a_read_is_under_way(
+    backend: MemoryBackend, repository: Repository, *, fails: bool
+) -> None:
+    """That read is repeated only if it fails."""
+    reading, pouring, reads = threading.Event(), threading.Event(), []
+
+    def hold(_verb: str, name: str) -> None:
+        if name.startswith("packs/"):
+            reads.append(name)
+            if not reading.is_set():
+                reading.set()
+                if not pouring.wait(5) or fails:
+                    raise StoreError(store="memory", what="no answer")
+
+    ref = store(repository, STREAMS)
+    index = repository.load_index()
+    tree = TreeReader(over(repository, FaultyBackend(backend, before=hold)), ref, index=index)
+    prefetcher, sink = tree.prefetch(["one"], threads=1, memory=BYTES), PageRecorder()
+    assert reading.wait(5)
+    tree.restore_pages({"one": sink}, threads=1, prefetcher=prefetcher, worker_init=pouring.set)
+    assert sink.pages == pages_of(STREAMS["one"])
+    assert reads.count(reads[0]) == 1 + fails
 
 
 def test_the_pour_reports_damage(repository: Repository) -> None:

@@ -1,0 +1,69 @@
+"""How many threads a restore gets for prefetching.
+
+A prefetched page is written twice: into a new buffer, and later into its process. The buffer costs about 0.5
+CPU seconds a GiB. So prefetching pays only on idle cores, or where it hides the wait for a network.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.snapshot.kernel import cgroups, mounts, procfs
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+
+_LOCAL_FILE_SYSTEMS = frozenset(
+    ("btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "tmpfs", "xfs", "zfs")
+)
+"""Any other counts as remote: clusters have many kinds of network file systems."""
+_SAMPLES, _SAMPLE_SECONDS = 3, 0.0005
+"""The lowest of several counts of runnable tasks leaves out those that only pass on a message."""
+
+
+@dataclass(frozen=True)
+class CpuSupply:
+    """The CPUs that this process may use, and the demand of others."""
+
+    online: int
+    allowed: int
+    """The CPUs of its affinity mask."""
+    quota: float
+    """The CPUs' worth of time that its cgroups grant; infinite without a limit."""
+    other_tasks: int
+    """The machine's runnable tasks, without the asking thread. They count as spread evenly over all CPUs."""
+
+    @property
+    def idle(self) -> int:
+        """The whole CPUs that are left beside the asking thread."""
+        free = self.allowed * (self.online - self.other_tasks) / self.online
+        return max(0, math.floor(min(free, self.quota)) - 1)
+
+
+def read_cpu_supply() -> CpuSupply:
+    runnable = []
+    for _ in range(_SAMPLES):
+        time.sleep(_SAMPLE_SECONDS)
+        runnable.append(int((procfs.PROC / "loadavg").read_text().split()[3].partition("/")[0]))
+    allowed = len(os.sched_getaffinity(0))
+    quota = cgroups.cpu_quota(cgroups.folders([os.getpid()], "cpu"))
+    return CpuSupply(os.cpu_count() or allowed, allowed, quota, max(0, min(runnable) - 1))
+
+
+def is_remote(backend: Backend) -> bool:
+    """Return whether reads from `backend` may wait for a network."""
+    if not isinstance(backend, DirectoryBackend):
+        return True
+    folder, table = Path(backend.location).resolve(), mounts.visible_to(os.getpid())
+    mount = next((table[str(path)] for path in (folder, *folder.parents) if str(path) in table), None)
+    return mount is None or mount.kind not in _LOCAL_FILE_SYSTEMS
+
+
+def prefetch_threads(backend: Backend, threads: int) -> int:
+    """Return how many of a restore's `threads` should prefetch from `backend` now; 0 for none. One is
+    always left for the restore's own work.
+    """
+    return threads - 1 if is_remote(backend) else min(threads - 1, read_cpu_supply().idle)
