@@ -10,6 +10,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -56,6 +57,7 @@ PEER = "criu restore from images on tmpfs"
 LIMIT = "decoding and filling alone"
 PAGES_GOAL = 1.2
 REST_SECONDS = 0.8
+POLL_SECONDS = 0.002
 THREADS = min(8, len(os.sched_getaffinity(0)))
 
 Sample = dict[str, Any]
@@ -80,14 +82,17 @@ def limit(repository: Repository) -> Sample:
 
 
 def first_step(out: Path, work: Callable[[], object]) -> float:
-    """Seconds from the beginning of `work` until rank 0 has written a new line."""
+    """Seconds from the beginning of `work` until rank 0 has written a new line. A command may end later."""
     path = out / "losses.0"
     size = path.stat().st_size
     begin = time.monotonic()
-    work()
-    while path.stat().st_size == size:
-        time.sleep(0.0005)
-    return time.monotonic() - begin
+    with ThreadPoolExecutor(1) as aside:
+        working = aside.submit(work)
+        while path.stat().st_size == size and not (working.done() and working.exception()):
+            time.sleep(POLL_SECONDS)
+        seconds = time.monotonic() - begin
+    working.result()
+    return seconds
 
 
 @contextmanager
