@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
+from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.resource_limits import (
     forbid_core_dumps,
@@ -333,8 +334,8 @@ def participant_of(
         context = replace(context, broker=group, group=group)
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
-        entry, uploads = own.entry(begin.job, begin.take.shelf), context.settings.upload_limit
-        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, uploads))
+        entry, uploads = own.entry(begin.job, begin.take.shelf), request_limits(context.settings)
+        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads))
         context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif told := begin.restore.whereabouts:
         where = CacheLocations(**json.loads(told))

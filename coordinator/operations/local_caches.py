@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.dataplane.cache.read_backend import NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest, NodeTakeRequest
 from cw_snapshot.storage.catalog.repository import Repository
@@ -24,7 +25,7 @@ def through_caches(
     settings, config, key = context.settings, repository.config, repository.opened_by
     if isinstance(request, NodeTakeRequest) and request.shelf:
         entry = own.cache.entry(request.job, request.shelf)
-        behind = cache(lambda: WriteBehindBackend(repository_url(settings), entry, settings.upload_limit))
+        behind = cache(lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings)))
         return replace(context, repository=lambda: Repository(behind(), config, key), behind=behind)
     if isinstance(request, NodeRestoreRequest) and isinstance(repository, CachedRepository):
         where = repository.cache_locations(request.snapshot, request.manifest, knows_shares=True)

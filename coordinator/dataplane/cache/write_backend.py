@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import threading
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
 
 from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
@@ -18,6 +18,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.pages import Bytes
+from cw_snapshot.storage.request_pool import RequestPool, TimedWindow
 
 _POLL_SECONDS = 0.1
 
@@ -43,14 +44,16 @@ class WriteBehindBackend(ForwardingBackend):
     cache has failed, packs go straight to the store.
 
     :param uploads: the most uploads at once. A thread is started only while all others are busy.
+    :param first_uploads: unless 0, the uploads follow the link from this number on.
     """
 
-    def __init__(self, url: str, entry: CacheEntry, uploads: int) -> None:
+    def __init__(self, url: str, entry: CacheEntry, uploads: int, first_uploads: int = 0) -> None:
         super().__init__(url)
         self.entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
-        self._pool = ThreadPoolExecutor(uploads, "cw-behind", initializer=yield_to_job)
+        self._window = TimedWindow(uploads, first_uploads)
+        self._pool = RequestPool(self._window, "cw-behind", yield_to_job)
         self._uploads: dict[Future[None], int] = {}
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
@@ -80,7 +83,13 @@ class WriteBehindBackend(ForwardingBackend):
 
     def upload_cached(self, name: str, digest: str, size: int) -> None:
         """Upload in the background a pack that is in `entry`, and whose content must have this digest."""
-        self._enqueue(lambda: self._target.put(name, self._read(name, digest)), size, in_order=False)
+
+        def upload() -> None:
+            data = self._read(name, digest)
+            with self._window.request(size):
+                self._target.put(name, data)
+
+        self._enqueue(upload, size, in_order=False)
 
     def _read(self, name: str, digest: str) -> memoryview:
         """Map a cached pack and verify it. Copies of the packs in flight would exceed the memory budget."""
@@ -138,5 +147,4 @@ class WriteBehindBackend(ForwardingBackend):
     def close(self) -> None:
         """Give up the remaining uploads, without waiting for the store."""
         self._closed.set()
-        self._pool.shutdown(wait=False)
         self._held.close()

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.process import (
     needs_worker,
 )
 from cw_snapshot.coordinator.dataplane.page_workers.restore_task import RestoreTask
+from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -97,12 +98,14 @@ class ParallelRestore:
         """
         large = {name: sink for name, sink in sinks.items() if self.is_large(name)}
         small = {name: sink for name, sink in sinks.items() if name not in large}
+        downloads = request_limits(self._settings)
         here = partial(
             self._reader.restore_pages,
             small,
             threads=self._settings.threads,
             prefetcher=prefetcher,
-            downloads=0 if large else self._settings.upload_limit,
+            downloads=0 if large else downloads.most,
+            first_downloads=0 if large else downloads.first,
             memory=self._memory,
         )
         if not large:
@@ -139,11 +142,11 @@ class ParallelRestore:
                 sink.zero(zeros)
                 self._done[-1] += int(zeros[:, 1].sum())
         workers, settings = min(len(large), self._most_workers), self._settings
-        threads, downloads = min(MOST_THREADS, settings.threads // workers), settings.upload_limit // workers
+        threads, downloads = min(MOST_THREADS, settings.threads // workers), request_limits(settings, workers)
         opener = self._open_caches or partial(open_backend, repository_url(settings), known_to_work=True)
         config, memory = self._repository.config, self._memory // workers - PROCESS_BYTES
         return [
-            RestoreTask(part, destinations, opener, config, threads, downloads, memory)
+            RestoreTask(part, destinations, opener, config, threads, downloads.most, memory, downloads.first)
             for part in divide(self._reader, self._ref, list(large), workers)
         ]
 

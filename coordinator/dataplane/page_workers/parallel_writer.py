@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.store_task import (
     StoreTask,
     WorkerShare,
 )
+from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.coordinator.host import thread_priority
 from cw_snapshot.errors import InternalError
 from cw_snapshot.snapshot.memory.page_file import PageFile
@@ -50,6 +51,7 @@ class ParallelWriter(MemorySharingWriter):
     large streams, the rest wait for a worker to end.
 
     :param memory: bytes for the buffers of all processes, and for the workers themselves.
+    :param most_memory: the most that `allow_more` may raise that to.
     """
 
     def __init__(
@@ -59,13 +61,15 @@ class ParallelWriter(MemorySharingWriter):
         settings: Settings,
         *,
         memory: int,
+        most_memory: int = 0,
         progress: Callable[[WriteStats], None],
         restorable: bool = True,
     ) -> None:
         self._settings, self._report, self._claims = settings, progress, broker
         self._config = repository.config
         self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
-        self._limit = self._allowed = memory
+        self._usual = self._limit = self._allowed = memory
+        self._most_memory = max(memory, most_memory)
         self._most_workers = max(0, min(settings.threads, settings.upload_limit, memory // LEAST_SHARE - 1))
         self._room = threading.Semaphore(self._most_workers)
         self._large: set[str] = set()
@@ -74,17 +78,19 @@ class ParallelWriter(MemorySharingWriter):
         """The most bytes that each running worker can be using."""
         self._counts: dict[str, WriteStats] = {}
         self._dividing, self._counting = threading.RLock(), threading.Lock()
+        uploads = request_limits(settings)
         super().__init__(
             repository,
             broker,
             threads=settings.threads,
-            memory=memory,
+            memory=self._most_memory,
             compression=settings.compression,
             progress=partial(self._count, ""),
             worker_init=thread_priority.yield_to_job,
-            sizes=WriterSizes(uploaders=settings.upload_limit),
+            sizes=WriterSizes(uploaders=uploads.most, first_uploaders=uploads.first, backlog=memory),
             restorable=restorable,
         )
+        self.resize(memory)
 
     @property
     def stats(self) -> WriteStats:
@@ -99,6 +105,12 @@ class ParallelWriter(MemorySharingWriter):
         with self._dividing:
             self._allowed = min(memory, self._limit)
             super().resize(self._share)
+
+    def allow_more(self, spare: int) -> None:
+        """Let uploads in flight use `spare` bytes beyond `memory`, from the next `resize` on. A link that
+        needs fewer uploads leaves them unused.
+        """
+        self._limit = min(self._usual + spare, self._most_memory)
 
     def expect(self, streams: Iterable[tuple[str, PageSource]]) -> None:
         """Choose those of the named sources that go to workers. Call it before they are added, so that the
@@ -147,6 +159,7 @@ class ParallelWriter(MemorySharingWriter):
 
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
         settings, workers, behind = self._settings, self._workers, self._behind
+        uploads = request_limits(settings, workers)
         return StoreTask(
             pages,
             begin,
@@ -156,8 +169,10 @@ class ParallelWriter(MemorySharingWriter):
             behind.entry if behind and not behind.troubles else None,
             settings.compression,
             threads=min(MOST_THREADS, settings.threads // workers),
-            uploads=settings.upload_limit // workers,
+            uploads=uploads.most,
             memory=self._limit,
+            first_uploads=uploads.first,
+            backlog=self._usual // (workers + 1),
         )
 
     def _handle(

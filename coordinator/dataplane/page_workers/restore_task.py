@@ -29,6 +29,8 @@ class RestoreTask:
     downloads: int
     memory: int
     """Bytes for the downloads' buffers."""
+    first_downloads: int = 0
+    """As for `TreeReader.restore_pages`. A parent of an older release does not send it."""
 
     def run(self, parent: ParentLink) -> dict[str, int]:
         """Return the bytes that came from each kind of source, in a restore from the agents' caches."""
@@ -52,5 +54,10 @@ class RestoreTask:
         """Do the work in this process."""
         sinks = {name: PlainSink(destinations) for name, destinations in self.destinations.items()}
         self.part.reader(repository).restore_pages(
-            sinks, threads=self.threads, progress=progress, downloads=self.downloads, memory=self.memory
+            sinks,
+            threads=self.threads,
+            progress=progress,
+            downloads=self.downloads,
+            first_downloads=self.first_downloads,
+            memory=self.memory,
         )

@@ -99,6 +99,9 @@ class StoreTask:
     uploads: int
     memory: int
     """The most bytes that a `WorkerShare` will grant."""
+    first_uploads: int = 0
+    backlog: int | None = None
+    """As in `WriterSizes`. A parent of an older release sends neither."""
 
     def run(self, parent: ParentLink) -> tuple[StoredStream, WriteStats]:
         """Return how the pages were cut, and the final counts."""
@@ -123,7 +126,9 @@ class StoreTask:
             on_stored=parent.tell,
             compression=self.compression,
             worker_init=thread_priority.yield_to_job,
-            sizes=WriterSizes(uploaders=self.uploads),
+            sizes=WriterSizes(
+                uploaders=self.uploads, first_uploaders=self.first_uploads, backlog=self.backlog
+            ),
             restorable=False,
         )
         writer.resize(0)

@@ -15,6 +15,7 @@ from typing import Any
 from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
+from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
@@ -67,13 +68,6 @@ from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
-
-_MEMORY_PARTS = 4
-"""The divisor of the available memory that gives a restore's budget for prefetched pages: 4 means a
-quarter.
-"""
-_MOST_PREFETCHED = 4 << 30
-"""The most bytes of prefetched pages, and again for page workers, unless `limit_memory` is set."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -204,14 +198,15 @@ class RestoreParticipant(Participant):
         self._log = log
         node = self._tree_restore(reader, status)
         self._node, self._reader = node, reader
-        room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
-        memory = min(room, self._settings.limit_memory or _MOST_PREFETCHED)
+        headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+        pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
+        memory = restore_memory(self._settings, headroom, pages * PAGE_SIZE)
         self._parallel = ParallelRestore(
-            repository, reader, request.manifest, self._settings, memory, self._context.open_caches
+            repository, reader, request.manifest, self._settings, memory.downloads, self._context.open_caches
         )
         if not request.plan_only:
             if threads := prefetch_threads(repository.backend, self._settings.threads):
-                self._prefetch = partial(reader.prefetch, threads=threads, memory=memory)
+                self._prefetch = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
             self._parallel.start_workers(n for n in reader.streams if n.startswith(("pages/", "gpu/")))
             self._start_prefetch(list(_staged_families(reader)))
         findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)

@@ -39,9 +39,9 @@ _MEMORY_PARTS = 4
 a quarter.
 """
 _USEFUL_MEMORY = 8 << 30
-"""The most that one take uses by default. It keeps 8 page workers with 8 threads and 8 uploads each busy."""
+"""What one take may use by default on any link. It keeps 8 page workers with 8 threads each busy."""
 _MEMORY_PER_UPLOAD = 128 << 20
-"""What a take may use for each upload in flight, where that comes to more than `_USEFUL_MEMORY`."""
+"""What a take may use for each of the setting `uploads`, where that comes to more than `_USEFUL_MEMORY`."""
 _LEAST_MEMORY = 512 << 20
 """The least memory, in bytes, that takes get for their upload buffers, however little the machine has
 available.
@@ -67,7 +67,9 @@ def default_memory() -> int:
 
 
 def writer_memory(settings: Settings) -> int:
-    """Return the most bytes that one tree's buffers and page workers use."""
+    """Return the bytes that one tree's buffers and page workers may use on any link. Without `limit_memory`,
+    `ParallelWriter.allow_more` can add to them.
+    """
     useful = max(_USEFUL_MEMORY, settings.upload_limit * _MEMORY_PER_UPLOAD)
     return settings.limit_memory or min(default_memory(), useful)
 
@@ -98,9 +100,14 @@ def tree_writer(
     :param restorable: see `PackUploader`.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
-    memory = writer_memory(settings)
     writer = ParallelWriter(
-        repository, broker, settings, memory=memory, progress=progress, restorable=restorable
+        repository,
+        broker,
+        settings,
+        memory=writer_memory(settings),
+        most_memory=settings.limit_memory or default_memory(),
+        progress=progress,
+        restorable=restorable,
     )
     writer.share(owner, budgets)
     return writer

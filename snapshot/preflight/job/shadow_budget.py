@@ -144,6 +144,19 @@ class ShadowBudget:
         most = max((excess(group, self._demand(group)) for group in self._groups), default=0)
         return everything if self._crowded else min(most, everything)
 
+    @property
+    def spare_bytes(self) -> int:
+        """The bytes that our buffers may use beyond `buffers` without costing the shadows anything: half of
+        what our cgroups and the machine have left if the job rewrites all of its memory.
+        """
+        jobs = {group.place for group in cgroups.memory_groups(self._folders)}
+        apart = MemoryDemand(rewritable=0, coming=self._arenas, ours=self._ours)
+        left = []
+        for group in cgroups.memory_of([os.getpid()]):
+            demand = self._demand(group) if group.place in jobs else apart
+            left.append(room(group, demand.ours) - demand.coming - demand.rewritable)
+        return max(0, min(left)) // 2
+
     def findings(self, *, goes_on: bool) -> Iterator[Finding]:
         """Yield a warning for each cgroup limit on memory or tasks that lengthens the pause because the
         shadows don't fit. Yield a refusal if the take itself could exceed a memory limit and get the job

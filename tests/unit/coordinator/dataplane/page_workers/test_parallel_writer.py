@@ -65,7 +65,7 @@ def test_workers_store_large_streams_and_common_chunks_once(repository, tmp_path
     writer = writer_for(repository, progress=counts.append)
     ref = store_files(writer, tmp_path, files)
     assert TreeReader(repository, ref).read_files(list(files)) == files
-    assert len(tasks) == 2 and (tasks[0].threads, tasks[0].uploads) == (2, 32)
+    assert len(tasks) == 2 and (tasks[0].threads, tasks[0].first_uploads) == (2, 32)
     stats = writer.stats
     assert (stats.seen_bytes, stats.zero_bytes) == (27 * MIB + 8192, MIB) and stats.peer_bytes > 9 * MIB
     assert counts[-1] == stats and counts == sorted(counts, key=lambda one: one.seen_bytes)
@@ -119,6 +119,15 @@ def test_a_large_machine_lends_a_take_only_what_it_can_use(monkeypatch: pytest.M
     assert upload.writer_memory(Settings()) == 8 * GIB
     assert upload.writer_memory(Settings(uploads=512)) == 64 * GIB
     assert upload.writer_memory(Settings(limit_memory=100 * GIB)) == 100 * GIB
+
+
+def test_a_fast_link_gets_the_spare_memory_up_to_the_takes_share(repository) -> None:
+    broker, settings = LocalBroker(repository.load_index()), Settings(threads=2)
+    with ParallelWriter(repository, broker, settings, memory=GIB, most_memory=4 * GIB, progress=id) as writer:
+        for spare, allowed in (0, GIB), (GIB, 2 * GIB), (100 * GIB, 4 * GIB):
+            writer.allow_more(spare)
+            writer.resize(1000 * GIB)
+            assert allowed - 64 * MIB < writer.buffer_bytes <= allowed
 
 
 def test_a_take_reports_the_worker_that_died_and_not_one_that_was_stopped(

@@ -57,6 +57,14 @@ def test_only_what_does_not_fit_is_read_in_the_pause(
     assert not list(found.findings(goes_on=False))
 
 
+@pytest.mark.parametrize(("gpu_gib", "spare_gib"), [(0, 294), (640, 0)])
+def test_buffers_may_grow_into_half_of_what_the_shadows_leave(
+    gpu_gib: int, spare_gib: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = budget(monkeypatch, POD, replace(FACTS, gpu_bytes=gpu_gib * GIB), inside=True)
+    assert found.spare_bytes // GIB == spare_gib
+
+
 def test_a_take_that_would_fill_the_jobs_own_group_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     full = replace(POD, usage=995 * GIB)
     (refusal,) = budget(monkeypatch, full, FACTS, inside=True).findings(goes_on=False)

@@ -1,0 +1,60 @@
+"""The bounds within which a tree's requests to the store follow the link (`storage/request_window.py`)."""
+
+from __future__ import annotations
+
+import os
+import resource
+from typing import NamedTuple
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.snapshot.kernel import cgroups
+
+MOST_REQUESTS = 1024
+"""One request to S3 carries 85 MB/s, so 590 fill 400 Gbit/s, and a window holds a third more."""
+_PARTS = 4
+"""Requests get a quarter of the descriptors, tasks and memory that the limits allow."""
+_PREFETCH_MEMORY = 4 << 30
+"""The most bytes of prefetched pages, unless `limit_memory` is set."""
+
+
+class RequestLimits(NamedTuple):
+    """The arguments of one process's `RequestWindow`."""
+
+    most: int
+    first: int
+    """0 if the number does not follow the link."""
+
+
+def request_limits(settings: Settings, processes: int = 1) -> RequestLimits:
+    """Return the limits for each of the processes that divide a tree's requests. A number that the user has
+    set in `uploads` holds whatever the link does.
+    """
+    usual = settings.upload_limit // processes
+    if settings.uploads:
+        return RequestLimits(usual, 0)
+    allowed = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC)]
+    allowed = [count for count in allowed if count != resource.RLIM_INFINITY]
+    allowed += [group.limit - group.tasks for group in cgroups.pids_of([os.getpid()])]
+    most = min([MOST_REQUESTS, *(count // _PARTS for count in allowed)])
+    return RequestLimits(max(usual, most // processes), usual)
+
+
+class RestoreMemory(NamedTuple):
+    """The most bytes that a restore holds besides the tree."""
+
+    prefetch: int
+    """For pages that are decoded before their processes exist."""
+    downloads: int
+    """For page workers and the buffers of reads. The link decides how much of it is used."""
+
+
+def restore_memory(settings: Settings, headroom: int, tree: int) -> RestoreMemory:
+    """Return a restore's budgets, each at most a quarter of the free memory.
+
+    :param headroom: the bytes that are free in the machine and in our cgroups.
+    :param tree: the bytes that the restored tree will take from those.
+    """
+    prefetch = min(headroom // _PARTS, settings.limit_memory or _PREFETCH_MEMORY)
+    if settings.limit_memory:
+        return RestoreMemory(prefetch, prefetch)
+    return RestoreMemory(prefetch, max(prefetch, (headroom - tree) // _PARTS))
