@@ -33,6 +33,22 @@ char cw_task_state(pid_t pid, pid_t tid)
 	return state == 'Z' || state == 'X' ? 0 : state;
 }
 
+int cw_has_running_thread(pid_t pid)
+{
+	char path[64];
+	int found = 0;
+
+	snprintf(path, sizeof(path), "/proc/%d/task", pid);
+	DIR *tasks = opendir(path);
+	for (struct dirent *entry; tasks && !found && (entry = readdir(tasks));) {
+		char state = entry->d_name[0] == '.' ? 0 : cw_task_state(pid, atoi(entry->d_name));
+		found = state && state != 'T' && state != 't';
+	}
+	if (tasks)
+		closedir(tasks);
+	return found;
+}
+
 pid_t cw_driver_thread(pid_t pid, pid_t told)
 {
 	char path[80], line[256];

@@ -39,6 +39,9 @@ void cw_gate_open(struct cw_gate *gate, int stop);
 /* State of a task as in /proc/PID/stat; 0 when it is gone or a zombie. */
 char cw_task_state(pid_t pid, pid_t tid);
 
+/* Whether any thread of a process has neither stopped nor exited. */
+int cw_has_running_thread(pid_t pid);
+
 /* The driver's worker thread, or 0 if there is none. For a process in a pid namespace the driver may report
  * the tid in that namespace or in ours. If these are different threads, the name decides: drivers use cuda
  * plus 11 hexadecimal digits. told: 0 if the driver can't be queried, as for a stopped process; the name then

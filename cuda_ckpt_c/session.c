@@ -290,10 +290,12 @@ int cw_open(struct cw_session *session, int64_t limit_ms)
 {
 	int64_t deadline = cw_now_ms() + limit_ms;
 
-	open_all(session, 1);
-	/* A released thread runs briefly before it stops; criu must not seize it then. */
 	for (size_t i = 0; i < session->count; i++)
-		while (cw_now_ms() < deadline && cw_task_state(session->worker[i].target, session->worker[i].target) == 'R')
+		session->chosen[i] = session->process[i].gate.count > 0;
+	open_all(session, 1);
+	/* A released thread runs briefly before it stops; criu must not seize any of them before all have. */
+	for (size_t i = 0; i < session->count; i++)
+		while (session->chosen[i] && cw_now_ms() < deadline && cw_has_running_thread(session->worker[i].target))
 			cw_nap();
 	return 0;
 }
