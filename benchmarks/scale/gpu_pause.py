@@ -91,7 +91,7 @@ def _own_pause(program: Path, device: Path, size: int) -> float:
 
 
 def _fork_alone(size: int) -> float:
-    """Return the seconds that fork(2) takes with so much more memory, mapped as the stand-in maps its copy."""
+    """Return the seconds that fork(2) takes with so much more memory, mapped like the stand-in's copy."""
     with mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
         reader, writer = os.pipe()
         begun = time.monotonic()
@@ -108,7 +108,7 @@ def _fork_alone(size: int) -> float:
 
 def _pause_for_each_gib(folder: Path, quick: bool) -> Row:
     """Each figure is the difference between a large and a small job, so that fixed costs cancel."""
-    small, large = 16 << 20, (1 if quick else 2) << 30
+    small, large = 16 << 20, 1 << 30
     gib = (large - small) / (1 << 30)
     machine = fake_gpu.Machine(folder, 1)
     machine.show({0: large >> 20})
@@ -117,7 +117,7 @@ def _pause_for_each_gib(folder: Path, quick: bool) -> Row:
         patch.dict(os.environ, machine.environment),
         fake_gpu.device(Path(f"/dev/nvidia-cw-pause-{os.getpid()}")) as device,
     ):
-        for _ in range(3 if quick else 7):
+        for _ in range(3 if quick else 9):
             pauses = [_own_pause(machine.fakes["job"], device, size) for size in (small, large)]
             ours.append(1e3 * (pauses[1] - pauses[0]) / gib)
             forks.append(1e3 * (_fork_alone(large) - _fork_alone(small)) / gib)

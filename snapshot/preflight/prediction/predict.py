@@ -75,6 +75,10 @@ _GPU_COPY_TABLES = 1.25
 """The factor by which forking the driver's copy of GPU memory is slower per page than the small fork that we
 time: 85 ns where that takes 68. The copy is assumed to be on small pages.
 """
+_GPU_MAPPING_SECONDS = 2.3e-6
+"""The seconds that each mapping adds once GPU memory is on the host: it is compared with the reading from
+before the pause, and written to criu's table of flags.
+"""
 _ARENA_SECONDS_PER_BYTE = 2 / 25e9
 """The assumed seconds to copy a byte from one GPU to its pinned arena and back, until a take has measured it.
 All GPUs copy at once.
@@ -414,6 +418,8 @@ def predict(
     gpus = rates.gpu_seconds_per_byte * facts.gpu_bytes
     if facts.arena_gpus:
         gpus = rates.arena_seconds_per_byte * facts.gpu_bytes / facts.arena_gpus
+    if facts.gpu_processes:
+        gpus += pace.factor * _GPU_MAPPING_SECONDS * facts.mappings
     fork = _gpu_fork_seconds(facts, pace)
     parts = replace(parts, gpus=gpus, gpu_fork=fork, nccl=rates.nccl_seconds, pages=pages)
     work = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes

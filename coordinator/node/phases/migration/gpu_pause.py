@@ -11,6 +11,10 @@ _NCCL_SECONDS = 5.0
 """The assumed time to reach a quiesce point, and to destroy and recreate the communicators, until a take of
 the job has measured it.
 """
+_SMAPS_SECONDS_PER_BYTE = 0.010 / (1 << 30)
+"""The time that reading smaps takes for each byte of the driver's copy, on small pages. The source reads all
+processes at once, before it sends a page.
+"""
 
 
 def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: bool) -> GpuPauseFigures:
@@ -30,9 +34,10 @@ def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: boo
         assumed.append("nccl")
     dump = parts.base + parts.processes + parts.threads + parts.descriptors + parts.connections
     dump += parts.mappings + parts.reserved + parts.shared + parts.carried  # no shadow is forked
+    walk = _SMAPS_SECONDS_PER_BYTE * max(gpu_bytes, default=0)
     seconds = {
         "nccl": (rates.nccl_seconds or _NCCL_SECONDS) if nccl else 0.0,
         "gpus": copied * rates.gpu_seconds_per_byte,
-        "criu": 2 * dump,  # the restore is taken to last as long
+        "criu": 2 * dump + walk,  # the restore is taken to last as long as the dump
     }
     return {"seconds": {name: round(part, 3) for name, part in seconds.items()}, "assumed": assumed}

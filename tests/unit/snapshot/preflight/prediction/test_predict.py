@@ -188,4 +188,4 @@ def test_the_fork_of_the_gpu_copy_counts_against_the_limit_and_arenas_do_not() -
         refuse_if_too_long(predict(node, Calibration(cores=4), RATES), timedelta(seconds=5))
     arenas = predict(replace(node, arena_gpus=8), Calibration(cores=4), RATES)
     refuse_if_too_long(arenas, timedelta(seconds=0.1))
-    assert arenas.parts.gpus == pytest.approx(2 * node.gpu_bytes / 8 / 25e9)
+    assert arenas.parts.gpus == pytest.approx(2 * node.gpu_bytes / 8 / 25e9 + 2.3e-6 * node.mappings)
