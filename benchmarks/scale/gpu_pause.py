@@ -57,7 +57,7 @@ def _to_fork(program: Path, size: int, *, with_arena: bool) -> Cost:
 
 def _own_pause(program: Path, device: Path, size: int) -> float:
     """Return the seconds of a take's pause that are not spent in the driver's calls."""
-    command = [program, device, str(size >> 10), "100000000"]
+    command = [str(program), str(device), str(size >> 10), "100000000"]
     null = subprocess.DEVNULL
     with subprocess.Popen(
         command, stdin=null, stdout=subprocess.PIPE, stderr=null, start_new_session=True
