@@ -26,9 +26,9 @@ dumped.
 """
 _DESCRIPTOR_SECONDS = 0.000026
 """The seconds that each open descriptor of the job adds to a pause, in which criu fetches and records it."""
-_CONNECTION_SECONDS = 0.00025
-"""The seconds that each connected TCP socket adds to a pause: criu puts it into repair mode to read its
-queues.
+_CONNECTION_SECONDS = 0.00005
+"""The seconds that each connected TCP socket adds to a pause: criu locks it, and puts it into repair mode to
+read its queues.
 """
 _MAPPING_SECONDS = 0.000005
 """The seconds that each memory mapping adds to a pause: criu parses and dumps it, and forking the shadow
