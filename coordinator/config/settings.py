@@ -217,6 +217,10 @@ class Settings:
     """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
     recreating them.
     """
+    step_wait: timedelta | None = None
+    """How long a take or migration of a job with `--between-steps` waits at most for the end of a step; None
+    for the default. With 0 it cuts at once.
+    """
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
     uploads: int | None = None
@@ -356,6 +360,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "carry_size": parse_size,
     "gpu_custom_storage": _parse_switch,
     "nccl_timeout": parse_duration,
+    "step_wait": partial(parse_duration, longest=timedelta(days=1)),
     "threads": partial(_parse_number, _MAX_THREADS),
     "uploads": partial(_parse_number, _MAX_THREADS),
     "page_worker_size": _parse_worker_size,

@@ -136,15 +136,18 @@ def _phase_driver(
             node_requests[tree] = replace(node_requests[tree], group=group)
     if request.gpu and executor.supports_nccl(request.job):
         node_requests = [replace(one, nccl=executor.settings.nccl_timeout) for one in node_requests]
-    rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
+    step_wait = deadlines.step_wait(executor.settings.step_wait, stop=request.stop)
+    search = QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout))
+    rounds = QuiesceRounds(search, step_wait)
     transport = executor.open_transport(
         executor.nodes, node_requests, repository, LocalBroker(index), gpu=request.gpu
     )
     barrier = Barrier(transport.epoch, participant_names(executor.nodes), node_requests[0].phases)
     pause = deadlines.pause(executor.settings.pause_limit, stop=request.stop)
-    return PhaseDriver(
-        barrier, transport, deadlines.take_phases(pause, gpu=request.gpu), executor.bytes_done, rounds
-    )
+    limits = deadlines.take_phases(pause, gpu=request.gpu)
+    if Phase.CUT in limits:
+        limits[Phase.CUT] += step_wait
+    return PhaseDriver(barrier, transport, limits, executor.bytes_done, rounds)
 
 
 def _take(

@@ -257,6 +257,15 @@ def quiesce_limits(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
     return nccl_timeout / 30, nccl_timeout
 
 
+def step_wait(setting: timedelta | None, *, stop: bool = False) -> timedelta:
+    """Return how long a take or migration waits at most for the end of a training step. By default a take
+    that ends the job waits less, since it may have only the 30 s of a preemption notice.
+    """
+    if setting is not None:
+        return setting
+    return (10 if stop else 60) * _SECOND
+
+
 def nccl_probe(nccl_timeout: timedelta) -> timedelta:
     """Return the time limit of a test connection between two nodes. It lets TCP repeat its SYN at least twice
     (RFC 6298).

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     BindReply,
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     RankReply,
 )
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.protocol.step_end import StepEndSearch
 
 DEFAULT_NIC = ""
 """A placeholder for a NIC's name that means: keep the address that NCCL itself chose for setting up
@@ -136,14 +138,17 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
 
 class QuiesceRounds:
     """The coordinator's side of the phase CUT of a take: first choose the NICs over which NCCL will recreate
-    its communicators, then search for a quiesce point.
+    its communicators, then search for the end of a step, and then for a quiesce point.
 
     Participants whose agent is too old to test NICs skip the choice, and wait for it with their ranks' NCCL
     calls held back.
+
+    :param step_wait: how long the search for the end of a step may last.
     """
 
-    def __init__(self, search: QuiesceSearch) -> None:
+    def __init__(self, search: QuiesceSearch, step_wait: timedelta = timedelta()) -> None:
         self._search = search
+        self._step_end = StepEndSearch(step_wait)
         self._groups: dict[str, list[_RankGroup]] = {}
         self._rings: list[_Ring] = []
 
@@ -151,6 +156,8 @@ class QuiesceRounds:
         if any("sites" in report for report in reports.values()):
             self._begin(reports)
             return self._probe(reports)
+        if any("seeking" in report for report in reports.values()):
+            return self._replies(reports, self._step_end(reports, now))
         if not any("reached" in report for report in reports.values()):
             return self._search(reports, now)
         for participant, groups in self._groups.items():

@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
-from cw_snapshot.coordinator.node.same_step.injection import with_hook
+from cw_snapshot.coordinator.node.same_step.injection import with_hooks
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
@@ -524,8 +524,7 @@ def _variables(caller: StandbyClient, *, early: bool, hook: bool) -> dict[str, s
         can set it, because ranks that differ in it hang.
     """
     variables = caller.environment | rseq.job_variables(caller.environment)
-    if hook:
-        variables = with_hook(variables, caller.request.folder)
+    variables = with_hooks(variables, with_same_step(caller.request.labels, on=hook), caller.request.folder)
     if caller.request.hide_gap:
         variables[wall_clock.VARIABLE] = caller.request.hide_gap
     if variables.get(wall_clock.VARIABLE):

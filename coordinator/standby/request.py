@@ -9,6 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
 from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
@@ -96,7 +97,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         job=check_name("job id", given.get("job-id", "")),
         tree=_node_rank(given, environment, trees),
         trees=trees,
-        labels=labels,
+        labels=with_between_steps(labels, on="between-steps" in given, gpu="gpu" in given),
         files=FilePolicy(files),
         grace=_time("--grace", given.get("grace", "30s")),
         wait=_time("--wait", given.get("wait", "10m")),

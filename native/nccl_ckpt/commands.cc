@@ -72,6 +72,28 @@ void target(Process& self, Text words) {
   self.changed.notify_all();
 }
 
+// Returns the lease.
+int64_t seek(Process& self, Text words) {
+  require_state(self, {State::running, State::frozen});
+  const int64_t lease_ms = number(next(words, ' '), kLongestMs);
+  if (!words.empty()) {
+    const Text name = next(words, '=');
+    require(name == "pass", "unknown word: ", name);
+    if (number(words) == self.steps.number) self.steps.standing = nullptr;
+  }
+  if (self.state == State::frozen) self.enter(State::running);  // by a take that has died
+  self.steps.sought = true;
+  self.changed.notify_all();
+  return lease_ms;
+}
+
+void trim(Process& self) {
+  require_state(self, {State::armed});
+  require(self.steps.standing, "it does not stand at the end of a step");
+  if (self.steps.trim == StepEnds::not_asked) self.steps.trim = StepEnds::asked;
+  self.changed.notify_all();
+}
+
 void arm(Process& self, Text words) {
   require_state(self, {State::frozen});
   const int64_t up_ms = number(next(words, ' '), kLongestMs);
@@ -127,6 +149,19 @@ std::string json(Text text) {
   return out + '"';
 }
 
+// The status's field `steps` with a comma before it; nothing before the first step.
+std::string steps_field(const StepEnds& steps) {
+  using std::to_string;
+  if (!steps.number) return "";
+  const auto& [before, after, live, failure] = steps.trimmed;
+  return ",\"steps\":{\"number\":" + to_string(steps.number) +
+         ",\"longest_ms\":" + to_string(*std::max_element(steps.recent_ms.begin(), steps.recent_ms.end())) +
+         ",\"stands\":" + (steps.standing ? "true" : "false") +
+         ",\"trimmed\":" + (steps.trim == StepEnds::done ? "true" : "false") +
+         ",\"before\":" + to_string(before) + ",\"after\":" + to_string(after) +
+         ",\"live\":" + to_string(live) + ",\"failure\":" + json(failure) + "}";
+}
+
 std::string status(Process& self, bool verbs) {
   using std::to_string;
   const bool busy = self.busy();  // first, because it notices communicators that have become ready
@@ -153,7 +188,8 @@ std::string status(Process& self, bool verbs) {
          ",\"busy\":" + (busy ? "true" : "false") + ",\"comms\":[" + comms + "],\"counts\":{" + counts +
          "},\"refusals\":[" + refusals + "],\"verbs\":" + (verbs ? "true" : "false") +
          ",\"connects\":true,\"release\":" + to_string(self.release) + ",\"settings\":{" + settings +
-         "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) + "}";
+         "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) +
+         steps_field(self.steps) + "}";
 }
 
 }  // namespace
@@ -166,6 +202,10 @@ void Commands::execute(Process& self, Text line) {
     lease_ms_ = number(line, kLongestMs);
     self.why.clear();
     self.enter(State::frozen);
+  } else if (command == "seek") {
+    lease_ms_ = seek(self, line);
+  } else if (whole == "trim") {
+    trim(self);
   } else if (command == "target") {
     target(self, line);
   } else if (whole == "prepare") {
@@ -205,7 +245,7 @@ std::string Commands::answer(Text line) {
 bool Commands::watch_lease() {
   Process& self = process();
   const Lock lock(self.mutex);
-  if (self.state == State::running || self.loss_reported) return false;
+  if ((self.state == State::running && !self.steps.sought) || self.loss_reported) return false;
   if (lease_.over() && self.state != State::going_up) {
     if (self.why.empty()) self.why = "its lease ran out";
     resume(self, true);

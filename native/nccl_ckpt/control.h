@@ -1,4 +1,4 @@
-// The control socket and its thread. Both begin with the first communicator.
+// The control socket and its thread. Both begin with the first communicator, or the first step (step_ends.cc).
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,7 @@
 // What we know about this process's communicators, and where it stands in a take. One mutex guards it all.
 #pragma once
 
+#include <array>
 #include <chrono>
 #include <condition_variable>
 #include <map>
@@ -89,6 +90,25 @@ struct Effect {
   uint64_t* counter;
 };
 
+// The ends of a training's steps, as the hook in its Python reports them (step_ends.cc).
+struct StepEnds {
+  uint64_t number = 0;
+  std::array<int64_t, 16> recent_ms{};  // how long the last steps took
+  std::chrono::steady_clock::time_point begun;
+  bool sought = false;             // a take wants the thread to stop at the next end
+  const void* standing = nullptr;  // the thread that has stopped
+  enum { not_asked, asked, done } trim = not_asked;
+  struct {
+    uint64_t before = 0, after = 0, live = 0;
+    std::string failure;
+  } trimmed;
+
+  void let_go() {
+    sought = false;
+    standing = nullptr;
+  }
+};
+
 struct Process {
   std::mutex mutex;
   std::condition_variable changed;
@@ -114,6 +134,8 @@ struct Process {
   bool preparing = false, wants_up = false, verbs_closed = false;
   // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.
   bool loss_reported = false;
+
+  StepEnds steps;
 
   // See rescue.h.
   std::optional<std::chrono::steady_clock::time_point> rescue_ends;

@@ -360,10 +360,11 @@ bool go_down(Process& self) {
 }
 
 bool resume(Process& self, bool lease_expired) {
-  if (self.state == State::frozen) self.enter(State::running);
+  if (self.state == State::frozen || self.state == State::running) self.enter(State::running);
   if (self.state == State::lost && lease_expired) {
     for (CommRank* comm : self.living) comm->lost = true;
     self.loss_reported = true;
+    self.steps.let_go();
     self.changed.notify_all();
   }
   if (self.state == State::going_down) self.wants_up = true;

@@ -34,6 +34,8 @@ static const char help[] =
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
 	"  --files POLICY     rewind (default), keep or refuse files that changed after the snapshot.\n"
 	"  --gpu              The job uses NVIDIA GPUs.\n"
+	"  --between-steps    With --gpu: takes of a torch job wait for the end of a step, and leave out the\n"
+	"                     free blocks of its GPU memory. Give it to all of the job's containers.\n"
 	"  --hide-gap NAMES   After a restore, the wall clock of these libraries goes on from the snapshot,\n"
 	"                     and catches up slowly. JAX needs jaxlib.\n"
 	"  --allow-io-uring   Don't deny io_uring. A job that uses it can't be taken.\n"
@@ -63,6 +65,7 @@ static const struct option known[] = {
 	{ "grace", required_argument, NULL, GRACE },
 	{ "files", required_argument, NULL, FOR_AGENT },
 	{ "gpu", no_argument, NULL, FOR_AGENT },
+	{ "between-steps", no_argument, NULL, FOR_AGENT },
 	{ "same-step", no_argument, NULL, FOR_AGENT },
 	{ "require-proof", no_argument, NULL, FOR_AGENT },
 	{ "lease", required_argument, NULL, FOR_AGENT },

@@ -96,6 +96,10 @@ class GpuTreeTake(TreeTake):
     """
     arena_gpus = 0
     """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
+    bytes_with_cache: Mapping[str, int] = {}
+    """For each GPU's UUID, the job's memory before it freed its cache for this take. Its next step needs that
+    much again, so a restore must find it free.
+    """
     _cuda_processes = 0
     _ended = False
     _restored = False
@@ -384,11 +388,12 @@ class GpuTreeTake(TreeTake):
     def _gpu_metadata(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         if self._to_restore:
+            # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
+            held = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
             found["gpu"] = {
                 "processes": self._to_restore,
                 "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
-                # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
-                "bytes": dict(self._wanted) if any(self._wanted.values()) else self.bytes_by_gpu,
+                "bytes": {uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in held.items()},
             }
             # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
             found["job_gpus"] = [gpu.uuid for gpu in self._gpus]

@@ -128,6 +128,7 @@ def run(
     user: str | None = None,
     gpu: bool = False,
     same_step: bool = False,
+    between_steps: bool = False,
     **settings: Unpack[Options],
 ) -> dict[str, Any]:
     """Start a job in the caller's folder and environment, like `cw-snapshot run`. Returns the document `run`
@@ -137,7 +138,7 @@ def run(
     :raises CwError: the job was refused, or could not start.
     """
     _refuse_strings(command=command, nodes=nodes)
-    words = _flags(gpu=gpu, same_step=same_step)
+    words = _flags(gpu=gpu, same_step=same_step, between_steps=between_steps)
     words += _values(job_id=job_id, nodes=_joined(nodes), nproc_per_node=nproc_per_node, user=user)
     words += [f"--label={name}={value}" for name, value in (labels or {}).items()]
     return dict(_call("run", [*words, "--", *command], None, settings))

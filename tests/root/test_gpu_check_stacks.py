@@ -15,7 +15,7 @@ import pytest
 from cw_snapshot.coordinator.admin.gpu_check import device_groups
 from cw_snapshot.snapshot.native import native_dir
 from tests.support import fake_cudart, real_nccl
-from tests.support.build import compile_c
+from tests.support.between_steps import with_kernels
 from tests.support.fake_gpu import GPU, OTHER_GPU
 from tests.support.monitors import programs as monitor_programs
 from tests.support.root.gpu_check import PROJECT, check, judged, libraries, machine  # noqa: F401
@@ -24,12 +24,6 @@ pytestmark = pytest.mark.root
 slow = pytest.mark.slow
 
 WITH_WANDB = PROJECT / ".venv/stacks/bin/python"
-TORCHS_NVML = (
-    *("nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetComputeRunningProcesses"),
-    *("nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2"),
-    *("nvmlSystemGetCudaDriverVersion_v2", "nvmlDeviceGetGpuFabricInfoV"),
-)
-"""torch looks them up before its first expandable segment (c10/cuda/driver_api.h). Their stubs do nothing."""
 SMI_OF_A_CGROUP = """#!/bin/sh
 case "$1" in --query-gpu=uuid*) ;; *) exit ;; esac
 usable=
@@ -188,22 +182,22 @@ def test_mapped_memory_that_the_driver_refuses() -> None:
 def test_torchs_expandable_segments(
     torch: str, fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    library = compile_c(
-        [fake_cudart.HERE / "entry_points.c"], tmp_path / "entry_points.so", "-shared", "-fPIC"
-    )
-    monkeypatch.setenv("LD_PRELOAD", str(library))
-    stubs = tmp_path / "stubs.c"
-    stub = '__attribute__((weak)) int stub_{0}(void) __asm__("{0}"); int stub_{0}(void) {{ return 0; }}\n'
-    stubs.write_text("".join(map(stub.format, TORCHS_NVML)))
-    # The stand-in answers that call with an error, which torch does not bear.
-    options = ("-shared", "-fPIC", "-Wno-unused-parameter", "-DnvmlDeviceGetGpuFabricInfoV=unused")
-    compile_c([real_nccl.HERE / "nvml.c", stubs], tmp_path / "libnvidia-ml.so.1", *options)
-    monkeypatch.setenv("LD_LIBRARY_PATH", f"{tmp_path}:{os.environ['LD_LIBRARY_PATH']}")
+    use(monkeypatch, fake_cudart.for_expandable_segments(tmp_path / "expandable", os.environ))
     expected = steps_of("torch's expandable segments", *DISTURBED)
     if fault:
         assert failed(fault, "--only=expandable", torch).keys() == expected
     else:
         assert expected < passed("--only=expandable", torch).keys()
+
+
+@slow
+@real_nccl.needed
+def test_takes_between_steps(torch: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use(monkeypatch, with_kernels(fake_cudart.for_expandable_segments(tmp_path / "expandable", os.environ)))
+    steps = passed("--only=between-steps", torch)
+    for title in ("between steps", "between steps, expandable segments"):
+        assert steps[f"{title}: both takes"]["facts"]["bytes_ratio"] > 0
+        assert steps[f"{title}: equal losses"]["facts"]["steps"] > 40
 
 
 @pytest.fixture

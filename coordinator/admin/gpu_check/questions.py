@@ -54,6 +54,7 @@ QUESTIONS = {
     ),
     "expandable": GpuQuestion("stacks", "expandable segments", "leave torch's `expandable_segments` off"),
     "graph": GpuQuestion("stacks", "CUDA graphs without NCCL calls", "turn your framework's CUDA graphs off"),
+    "between-steps": GpuQuestion("options", "takes between steps", "start jobs without `--between-steps`"),
     "same-step": GpuQuestion("options", "recovery at the same step", "start jobs without `--same-step`"),
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),

@@ -8,9 +8,15 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cw_snapshot.coordinator.admin.gpu_check import other_gpu
+from cw_snapshot.coordinator.admin.gpu_check import between_steps, other_gpu
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
-from cw_snapshot.coordinator.admin.gpu_check.step_runner import OUR_PYTHON, PROGRAMS, StepRunner, printed
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
+    EXPANDABLE,
+    OUR_PYTHON,
+    PROGRAMS,
+    StepRunner,
+    printed,
+)
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu.backend import GpuLostError, GpuStepFailedError
@@ -45,6 +51,7 @@ class StackSteps:
             "monitor": self._monitor,
             "expandable": self._expandable_segments,
             "graph": self._graph,
+            "between-steps": partial(between_steps.run, self._runner),
             "other-gpu": partial(other_gpu.run, self._runner),
             "libcuda": self._own_libcuda,
             "shared": self._shared_memory,
@@ -110,10 +117,7 @@ class StackSteps:
 
     def _expandable_segments(self) -> None:
         if python := self._runner.torch_python:
-            # torch 2.9 has renamed the variable.
-            names = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
-            settings = [f"{name}=expandable_segments:True" for name in names]
-            command = ["env", *settings, python, "-B", str(PROGRAMS / "torch_job.py"), "expandable"]
+            command = ["env", *EXPANDABLE, python, "-B", str(PROGRAMS / "torch_job.py"), "expandable"]
             self._hold_and_snapshot("torch's expandable segments", Training("expandable", command))
         else:
             self._hold_and_snapshot("mapped memory", Training("mapped", self._runner.job("--expandable")))

@@ -25,6 +25,8 @@ _WHEELS_NCCL = """import os, sys
 files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
 print(next(filter(os.path.exists, files), ""))"""
 _SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
+EXPANDABLE = tuple(f"PYTORCH_{name}_CONF=expandable_segments:True" for name in ("CUDA_ALLOC", "ALLOC"))
+"""Arguments of `env` that turn on torch's expandable segments. torch 2.9 has renamed the variable."""
 _QUERY_SECONDS = 120
 """The limit of a program that is asked a question. A first import of torch may take a minute."""
 

@@ -190,7 +190,7 @@ class Trainings:
             report = self.command(*words, "--force")
         self._snapshot = report["snapshot"]
         kept = ("pause_seconds", "pause_parts_seconds", "node_times", "extra_memory_bytes", "findings")
-        facts |= {name: report[name] for name in kept if name in report}
+        facts |= {name: report[name] for name in (*kept, "pages") if name in report}
         facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
         self.goes_on()
         if refused:

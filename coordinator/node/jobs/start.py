@@ -18,8 +18,7 @@ from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_d
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
-from cw_snapshot.coordinator.node.same_step.injection import with_hook
-from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.node.same_step.injection import with_hooks
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record
@@ -190,8 +189,7 @@ def start_tree(
     if request.hide_gap:
         environment = {**environment, wall_clock.VARIABLE: request.hide_gap}
     environment = wall_clock.with_library(environment)
-    if wants_same_step(request.labels):
-        environment = with_hook(environment)
+    environment = with_hooks(environment, request.labels)
     user = None if request.user is None else find_user(request.user)
     around = caller_context.current
     if around and user:

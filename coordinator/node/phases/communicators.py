@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import cast
 
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
+from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
@@ -92,6 +93,7 @@ class TreeCommunicators:
     :param find_tree: returns the tree as it is now; None if it does not run here.
     :param limit: the setting `nccl_timeout`.
     :param confer: exchanges one round with the coordinator; None if this tree is the whole job.
+    :param step_wait: without a coordinator, how long to wait for the end of a step.
     """
 
     def __init__(
@@ -100,12 +102,13 @@ class TreeCommunicators:
         find_tree: Callable[[], Tree | None],
         limit: timedelta,
         confer: Callable[[QuiesceReport], QuiesceReply] | None,
+        step_wait: timedelta = timedelta(),
     ) -> None:
         self._job, self._find_tree = job, find_tree
         self._limit = self._up_limit = limit
         self._lease = deadlines.nccl_lease(limit)
         self._alone = confer is None
-        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)))
+        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
         self._confer = confer or (lambda report: rounds({"": report}, time.monotonic())[""])
         self.ranks = NcclRanks(())
         """The ranks whose NCCL calls we hold back."""
@@ -113,6 +116,7 @@ class TreeCommunicators:
         """The time (CLOCK_MONOTONIC) of each event, by name: calls held back (`frozen`), quiesce point
         reached (`cut`), and communicators destroyed (`down`).
         """
+        self._step_end = TreeStepEnd()
         self._destroying = False
         self._lost: NcclLostError | None = None
         self._cause: list[str] = []
@@ -149,6 +153,15 @@ class TreeCommunicators:
             group.bind(nic)
         return list(nccl_findings.check_nics(reply.get("avoided", ()), reply.get("unchecked", ())))
 
+    def seek_step_end(self, *, wanted: bool) -> None:
+        """Let the ranks run until all stand at the end of a training step, if the job asks for that and gets
+        there in time. They stand there until they resume.
+
+        :param wanted: this tree was started with `--between-steps`.
+        """
+        self.ranks, self._step_end = self._find_ranks(), TreeStepEnd(wanted=wanted)
+        self._step_end.seek(self.ranks, self._confer, _ms(self._lease))
+
     def _freeze(self) -> list[NcclStatus]:
         self.ranks, self.marks = self._find_ranks(), {"frozen": time.monotonic()}
         statuses = self.ranks.send(f"freeze {_ms(self._lease)}")
@@ -159,12 +172,14 @@ class TreeCommunicators:
         self._renewing.close()
         self._renewing.enter_context(self.ranks.lease_renewed(self._lease / 5))
 
-    def quiesce(self, gpu_bytes: int) -> None:
+    def quiesce(self, gpu_bytes: int) -> list[Finding]:
         """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
+        Ranks that stand at the end of a step then free their caches, and the findings say so.
 
         :param gpu_bytes: the GPU memory that a tree may have to get back before its ranks can come up.
         """
         statuses = self._freeze()
+        self.marks["frozen"] = self._step_end.stands_since or self.marks["frozen"]
         while True:
             _expect(statuses, "frozen")
             reply = self._confer(
@@ -187,6 +202,7 @@ class TreeCommunicators:
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
         self.marks["cut"] = time.monotonic()
+        return self._step_end.trim(self.ranks, self._limit)
 
     def down(self, *, verify: bool = True, force: bool = False) -> None:
         """Destroy the communicators.
@@ -201,7 +217,7 @@ class TreeCommunicators:
         _expect(statuses, "down")
         if late := set(self._find_ranks().pids) - set(self.ranks.pids):
             raise NcclFailedError(
-                pid=min(late), why="the process made its first communicator during the take"
+                pid=min(late), why="the process made its first communicator or step during the take"
             )
         if statuses and verify:
             self._verify_down(force=force)

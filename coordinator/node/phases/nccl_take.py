@@ -11,9 +11,10 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.take import DumpResult, PauseEndResult
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_between_steps
+from cw_snapshot.coordinator.protocol.messages.take import DumpResult, PagesResult, PauseEndResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import BETWEEN_STEPS, Finding
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -30,7 +31,11 @@ class NcclTakeParticipant(GpuTakeParticipant):
     def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
         super().__init__(request, context)
         assert request.nccl is not None
-        self._nccl = TreeCommunicators(request.job, self._living_tree, request.nccl, context.confer)
+        self._cut_findings: list[Finding] = []
+        step_wait = deadlines.step_wait(self._settings.step_wait, stop=request.stop)
+        self._nccl = TreeCommunicators(
+            request.job, self._living_tree, request.nccl, context.confer, step_wait
+        )
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {
@@ -50,7 +55,10 @@ class NcclTakeParticipant(GpuTakeParticipant):
 
     def _quiesce(self) -> None:
         self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
-        self._nccl.quiesce(self._tree_take.gpu_bytes)
+        self._nccl.seek_step_end(wanted=bool(self._record and wants_between_steps(self._record.labels)))
+        self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes)
+        if any(one.code == BETWEEN_STEPS for one in self._cut_findings):
+            self._with_gpus.bytes_with_cache = self._with_gpus.bytes_by_gpu  # still preflight's
         self.stopped_since, self.pause_limit = self._nccl.marks["cut"], deadlines.GPU.total_seconds()
 
     def _lock(self) -> None:
@@ -82,6 +90,13 @@ class NcclTakeParticipant(GpuTakeParticipant):
             report.pause_seconds = round(times["went"], 6)
         report.times = {name: round(at, 6) for name, at in times.items()}
         return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
+
+    def _pages(self) -> PagesResult:
+        # Not as notes of the pause, which reach a cluster's report without their codes.
+        result = super()._pages()
+        self.report.findings += self._cut_findings
+        result["findings"] = [*result.get("findings", ()), *(one.to_json() for one in self._cut_findings)]
+        return result
 
     def _conclude(self) -> None:
         if notes := self._nccl.conclude(aborted=self.aborted):

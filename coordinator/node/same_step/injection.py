@@ -1,4 +1,4 @@
-"""Puts the same-step hook into a job's environment, and its files where containers see them."""
+"""Puts our hooks into a job's environment, and their files where containers see them."""
 
 from __future__ import annotations
 
@@ -6,25 +6,39 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from cw_snapshot.coordinator.protocol.messages import quiesce, same_step
 from cw_snapshot.same_step import waiting
 from cw_snapshot.snapshot.files.library_builds import real_folder
 
 _INSTALLED = Path(waiting.__file__).parent
 _COPY = "same-step"
+_SAME_STEP_DEFAULTS = {
+    waiting.WAIT_VARIABLE: "540",  # less than torch's timeout, so that the job reports the first error
+    # With torch's default, its watchdog ends the process without an abort that we could delay.
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+}
 
 
-def with_hook(base: Mapping[str, str], mounted: Path | None = None) -> dict[str, str]:
-    """Return a job's environment, with the hook first on its PYTHONPATH.
+def with_hooks(
+    base: Mapping[str, str], labels: Mapping[str, str], mounted: Path | None = None
+) -> dict[str, str]:
+    """Return a job's environment, with the hooks that its labels ask for first on its PYTHONPATH.
 
     :param mounted: where the job's container sees the folder of :func:`publish_hook`.
     """
-    site = (mounted / _COPY if mounted else _INSTALLED) / "site"
-    defaults = {
-        waiting.WAIT_VARIABLE: "540",  # less than torch's timeout, so that the job reports the first error
-        # With torch's default, its watchdog ends the process without an abort that we could delay.
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+    wanted = {
+        same_step.LABEL: same_step.wants_same_step(labels),
+        quiesce.BETWEEN_STEPS_LABEL: quiesce.wants_between_steps(labels),
     }
-    return {**defaults, **base, "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")]))}
+    if not any(wanted.values()):
+        return dict(base)
+    site = (mounted / _COPY if mounted else _INSTALLED) / "site"
+    return {
+        **(_SAME_STEP_DEFAULTS if wanted[same_step.LABEL] else {}),
+        **base,
+        "CWSNAP_HOOKS": ",".join(name for name, on in wanted.items() if on),
+        "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")])),
+    }
 
 
 def publish_hook(folder: Path) -> None:

@@ -198,10 +198,13 @@ class _Migration:
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
         limits = deadlines.migration_phases(executor.settings.pause_limit)
+        step_wait = deadlines.step_wait(executor.settings.step_wait)
         if request.gpu:
             limits |= dict.fromkeys((Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD), limits[Phase.STOP])
+            limits[Phase.CUT] += step_wait  # the job runs meanwhile
             limits |= dict.fromkeys((Phase.GO, Phase.UP), deadlines.GPU)  # there is no way back by then
-        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
+        search = QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout))
+        rounds = QuiesceRounds(search, step_wait)
         self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done, rounds)
         self._done = self._driver.result
         self._findings: list[Finding] = []

@@ -7,6 +7,37 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NotRequired, TypedDict
 
+from cw_snapshot.errors import UsageError
+
+BETWEEN_STEPS_LABEL = "between-steps"
+"""A job whose label of this name is `on` gets the hook with which takes cut between two of its steps."""
+
+
+def wants_between_steps(labels: Mapping[str, str]) -> bool:
+    return labels.get(BETWEEN_STEPS_LABEL) == "on"
+
+
+def with_between_steps(labels: Mapping[str, str], *, on: bool, gpu: bool) -> dict[str, str]:
+    """Return the labels of a job that is to start with or without `--between-steps` and `--gpu`.
+
+    :raises UsageError: the option or the label is given without `--gpu`.
+    """
+    labels = {**labels, BETWEEN_STEPS_LABEL: "on"} if on else dict(labels)
+    if wants_between_steps(labels) and not gpu:
+        raise UsageError(what="--between-steps frees GPU memory for a take; give --gpu too")
+    return labels
+
+
+class StepsStatus(TypedDict):
+    """Where a process is in its training's steps."""
+
+    number: int
+    """How many steps have ended."""
+    longest_ms: int
+    """The longest of the last steps; 0 until the second has ended."""
+    stands: bool
+    """The training's thread waits at the end of a step."""
+
 
 class CommunicatorStatus(TypedDict):
     id: str
@@ -32,6 +63,14 @@ class RankStatus(TypedDict):
     """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
     communicator at once. Older releases leave that to the first NCCL call that needs a connection.
     """
+    steps: NotRequired[StepsStatus]
+    """Only from a process with the hook of `--between-steps`, after its first step."""
+
+
+class SeekReport(TypedDict):
+    wanted: bool
+    """The node's tree was started with `--between-steps`."""
+    ranks: list[RankStatus]
 
 
 class RankGroupJson(TypedDict):
@@ -65,6 +104,8 @@ class QuiesceReport(TypedDict, total=False):
     """The result of the NIC test (step `probe`): for each of the node's groups of ranks, the NICs over which
     it has reached the group that it was told to connect to.
     """
+    seeking: SeekReport
+    """In the rounds that search for the end of a step. They follow the choice of NICs."""
 
 
 ProbeTargets = dict[str, tuple[str, int, str]]
@@ -118,4 +159,16 @@ class FailureReply(TypedDict):
     why: list[str]
 
 
-QuiesceReply = ProbeReply | BindReply | RankReply | FailureReply
+class SeekReply(TypedDict):
+    step: Literal["seek"]
+    values: Sequence[Mapping[str, int]]
+    """Each process is to stop at the next end of a step. With `pass`, it first leaves that step's end."""
+
+
+class SeekEndReply(TypedDict):
+    step: Literal["sought"]
+    why: list[str]
+    """Why the job is cut wherever it is; empty if all ranks stand at the end of a step."""
+
+
+QuiesceReply = ProbeReply | BindReply | SeekReply | SeekEndReply | RankReply | FailureReply

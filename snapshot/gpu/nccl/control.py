@@ -35,8 +35,14 @@ _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": 
 """The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
 status.
 """
-_OPTIONAL_FIELDS = {"why_no_rdma": str}
+_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict}
 """The fields that still later versions have added, each by itself."""
+_STEPS_FIELDS = {
+    **dict.fromkeys(("number", "longest_ms", "before", "after", "live"), int),
+    "stands": bool,
+    "trimmed": bool,
+    "failure": str,
+}
 POLL_SECONDS = 0.01
 _LONGEST_POLL_SECONDS = 0.2
 
@@ -65,6 +71,7 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
             answer["version"] == 1
             and all(isinstance(answer[name], kind) for name, kind in fields.items())
             and all(isinstance(value, str) for value in answer.get("settings", {}).values())
+            and ("steps" not in answer or _is_steps(answer["steps"]))
             and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
             and all(
                 _ID.fullmatch(comm["id"])
@@ -75,6 +82,12 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
         ):
             return {name: answer[name] for name in fields}
     raise ValueError("this version of cw-snapshot does not understand the answer of the job's libcwnccl.so")
+
+
+def _is_steps(steps: Mapping[str, object]) -> bool:
+    numbers = (value for value in steps.values() if isinstance(value, int))
+    typed = all(type(steps[name]) is kind for name, kind in _STEPS_FIELDS.items())
+    return typed and all(0 <= number < 1 << 64 for number in numbers)
 
 
 def settings_of(status: NcclStatus) -> Mapping[str, str]:

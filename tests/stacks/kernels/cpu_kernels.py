@@ -98,6 +98,9 @@ def _on_cpu(operator: Any) -> Callable[..., Any]:
         for on_gpu, on_cpu in pairs:
             if on_gpu.shape != on_cpu.shape:  # an empty `out`, which the kernel has resized
                 _as_cpu_tensor(on_gpu.resize_(on_cpu.shape)).copy_(on_cpu)
-        return to_gpu(result)
+        result = to_gpu(result)
+        # Each refers to itself, and would keep the tensors alive until Python's next collection.
+        to_cpu = to_gpu = None
+        return result
 
     return kernel

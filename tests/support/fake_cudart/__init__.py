@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support import fake_gpu, fake_nccl, real_nccl
@@ -18,6 +19,12 @@ from tests.support.build import compile_c
 HERE = Path(__file__).parent
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "cw-snapshot"
 TORCH = _CACHE / f"torch-2.14.1-{sys.implementation.cache_tag}"
+_TORCHS_NVML = (
+    *("nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetComputeRunningProcesses"),
+    *("nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2"),
+    *("nvmlSystemGetCudaDriverVersion_v2", "nvmlDeviceGetGpuFabricInfoV"),
+)
+"""torch looks them up before its first expandable segment (c10/cuda/driver_api.h). Their stubs do nothing."""
 
 
 def _about_torch(*command: str) -> str:
@@ -59,3 +66,17 @@ def build(folder: Path) -> dict[str, str]:
         sources = [stubs, *(() if real else HERE.glob(f"{stem}.c")), fakes["nccl"], fakes["cuda"]]
         _library(sources, folder / name, f"-Wl,--version-script,{script}")
     return {"PYTHONPATH": str(TORCH), "LD_LIBRARY_PATH": str(folder), **real_nccl.VARIABLES}
+
+
+def for_expandable_segments(folder: Path, variables: Mapping[str, str]) -> dict[str, str]:
+    """Build what torch looks up before its first expandable segment, and add it to `build`'s variables."""
+    folder.mkdir()
+    library = compile_c([HERE / "entry_points.c"], folder / "entry_points.so", "-shared", "-fPIC")
+    stubs = folder / "stubs.c"
+    stub = '__attribute__((weak)) int stub_{0}(void) __asm__("{0}"); int stub_{0}(void) {{ return 0; }}\n'
+    stubs.write_text("".join(map(stub.format, _TORCHS_NVML)))
+    # The stand-in answers that call with an error, which torch does not bear.
+    options = ("-shared", "-fPIC", "-Wno-unused-parameter", "-DnvmlDeviceGetGpuFabricInfoV=unused")
+    compile_c([real_nccl.HERE / "nvml.c", stubs], folder / "libnvidia-ml.so.1", *options)
+    search = f"{folder}:{variables['LD_LIBRARY_PATH']}"
+    return {**variables, "LD_PRELOAD": str(library), "LD_LIBRARY_PATH": search}

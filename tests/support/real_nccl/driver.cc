@@ -289,6 +289,11 @@ CUresult cuPointerGetAttribute(void* to, CUpointer_attribute which, CUdeviceptr 
   }
 }
 
+// For the hook that zeroes the free blocks of torch's allocator.
+CUresult cuMemsetD8Async(CUdeviceptr to, unsigned char value, size_t bytes, CUstream stream) {
+  return CUresult(cudaMemsetAsync(pointer(to), value, bytes, stream));
+}
+
 // For the job of scripts/gpu_check.
 
 CUresult cuInit(unsigned) { return CUDA_SUCCESS; }

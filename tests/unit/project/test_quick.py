@@ -27,6 +27,7 @@ FEATURES = {
     "resume", "s3", "several-runners", "spares", "standby", "users", "witnesses",
     "cannot-heal", "container-migration", "container-rollback", "gpu-migration", "spare-containers",
     "nic-maintenance", "rdma-snapshots", "standby-caches", "rdma", "same-step", "weights", "checkpoints",
+    "large-repository",
     "hf-trainer",
     "accelerate",
     "probes", "rdma-by-itself", "hide-gap", "own-inputs", "remembered-addresses", "cluster-status",

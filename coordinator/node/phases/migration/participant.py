@@ -37,6 +37,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     RebuildInput,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_between_steps
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.records.directory import job_lock
@@ -213,8 +214,11 @@ class MigrationParticipant(Participant):
     def _cut(self) -> CutResult:
         self._reach_decider()
         self._findings += self._nccl.choose_nics()
+        runs_here = self._request.role is not MigrationRole.DESTINATION
+        labels = self._store.running(self._request.job).labels if runs_here else {}
+        self._nccl.seek_step_end(wanted=wants_between_steps(labels))
         self._begin_pause()
-        self._nccl.quiesce(self._most_gpu_bytes)
+        self._findings += self._nccl.quiesce(self._most_gpu_bytes)
         return {"ranks": len(self._nccl.ranks.pids)}
 
     def _stop_renewing(self) -> None:

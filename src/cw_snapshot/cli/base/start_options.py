@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.host import caller_context, slurm_allocation
 from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
+from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
@@ -63,6 +64,12 @@ _OPTIONS = (
         "already set. See docs/guides/gpu.md.",
     ),
     click.option(
+        "--between-steps",
+        is_flag=True,
+        help="With --gpu: takes and migrations of a torch job wait for the end of a step, and leave out the "
+        "free blocks of its GPU memory. Run `gpu-check` first. See docs/reference/gpu.md.",
+    ),
+    click.option(
         "--same-step",
         is_flag=True,
         help="With --nodes: journal the steps of a data-parallel torch job, so that `recover` loses no step. "
@@ -103,6 +110,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         user: str | None,
         pass_env: tuple[str, ...],
         gpu: bool,
+        between_steps: bool,
         same_step: bool,
         hide_gap: str | None,
         lease: str | None,
@@ -122,6 +130,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
                 Path(f"/proc/self/fd/{around.folder}").readlink(),
             )
         job, labelled = check_name("job id", job_id), parse_labels(labels)
+        labelled = with_between_steps(labelled, on=between_steps, gpu=gpu)
         if not same_step and len(others["nodes"] or ()) > 1:
             same_step = _policy_asks_same_step(context, job, labelled)
         request = StartRequest(

@@ -1,4 +1,4 @@
-"""Installs the same-step hook once a Python process has imported torch. It is first on the job's PYTHONPATH.
+"""Installs our hooks once a Python process has imported torch. It is first on the job's PYTHONPATH.
 
 Every Python of the job runs this, also tools that are older than the hook needs. So it imports little, and
 then runs the `sitecustomize` that it would hide.
@@ -9,6 +9,9 @@ import sys
 
 _HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 - pathlib is slow to import
 _PACKAGE = "_cw_same_step"
+_MODULES = (("same-step", ".control"), ("between-steps", ".between_steps.step_ends"))
+"""The hooks. Each wraps those before it, so a rank that stands between steps holds no lock of same-step."""
+_CHOSEN = os.environ.get("CWSNAP_HOOKS", "same-step").split(",")  # older agents don't set it
 
 
 def _install() -> None:
@@ -18,7 +21,9 @@ def _install() -> None:
     spec = importlib.util.spec_from_file_location(_PACKAGE, folder + "/__init__.py")
     assert spec is not None
     sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
-    importlib.import_module(_PACKAGE + ".control").start()
+    for name, module in _MODULES:
+        if name in _CHOSEN:
+            importlib.import_module(_PACKAGE + module).start()
 
 
 class _AfterTorch:

@@ -1,0 +1,101 @@
+"""Brings one tree's ranks to the end of a training step, and has them free what is not alive there
+(docs/internals/between-steps.md).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import cast
+
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport, RankStatus
+from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT
+from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, Severity
+from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, NcclStatus, polls
+
+_MIB = 1 << 20
+_MOST_FREE = 0.15
+_FEW_BYTES = 256 * _MIB
+"""The report advises on the free blocks between live tensors if they exceed that share of the tensors, and
+this many bytes a rank.
+"""
+_EXPAND = "to copy less, start the job with PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+_LEFT = "the ranks had to leave the end of their step to reach a common point in their NCCL calls"
+
+
+class TreeStepEnd:
+    """One tree's part in a cut between two steps. A tree whose job has not asked for that takes part too,
+    since only the coordinator knows about the other trees.
+
+    :param wanted: the tree was started with `--between-steps`.
+    """
+
+    def __init__(self, *, wanted: bool = False) -> None:
+        self._wanted = wanted
+        self._why = ["the take did not look for the end of a step"]
+        self.stands_since: float | None = None
+        """When (CLOCK_MONOTONIC) the first rank was seen at the end of the step at which all stand."""
+
+    def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
+        """Return when all ranks of the job stand at the end of a step, or all run freely again."""
+        statuses, asked = ranks.send("status"), False
+        seen: dict[tuple[int, int], float] = {}
+        while True:
+            now = time.monotonic()
+            seen = {key: seen.get(key, now) for key in _standing(statuses)}
+            told = [cast(RankStatus, {**one, "settings": {}}) for one in statuses]
+            reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": told}})
+            if reply["step"] != "seek":
+                break
+            time.sleep(POLL_SECONDS)
+            statuses, asked = ranks.send(f"seek {lease_ms}", reply["values"]), True
+        self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
+        if not self._why:
+            self.stands_since = min(seen.values(), default=None)
+        elif asked:
+            ranks.send("thaw")
+
+    def trim(self, ranks: NcclRanks, limit: timedelta) -> list[Finding]:
+        """Have the ranks free their allocators' free blocks, and return what the take reports about its cut.
+        The ranks must be armed: then no GPU work waits for a peer, which freeing would wait for.
+        """
+        if not self._wanted:
+            return []
+        if self._why:
+            return [_within_step(self._why)]
+        statuses = ranks.send("status")
+        if len(_standing(statuses)) < len(statuses):
+            return [_within_step([_LEFT])]
+        for _ in polls(limit):
+            statuses = ranks.send("trim")
+            if all(status["steps"]["trimmed"] for status in statuses):
+                break
+        return [_outcome(statuses)] if statuses else []
+
+
+def _standing(statuses: list[NcclStatus]) -> list[tuple[int, int]]:
+    """Return the pid and the step's number of each rank that stands at the end of a step."""
+    return [(one["pid"], one["steps"]["number"]) for one in statuses if one.get("steps", {}).get("stands")]
+
+
+def _outcome(statuses: list[NcclStatus]) -> Finding:
+    failed = [
+        f"pid {one['pid']} did not free its cache: {one['steps']['failure'][:200] or 'it took too long'}"
+        for one in statuses
+        if one["steps"]["failure"] or not one["steps"]["trimmed"]
+    ]
+    if failed:
+        return _within_step(failed[:1])
+    before, after, live = (sum(one["steps"][key] for one in statuses) for key in ("before", "after", "live"))
+    sizes = f"{before // _MIB} MiB and kept {after // _MIB} MiB, of which {live // _MIB} MiB are live tensors"
+    what = "the job was cut between two steps, without its allocator's free blocks"
+    evidence = f"after step {statuses[0]['steps']['number']}, torch held {sizes}"
+    scattered = after - live > max(_MOST_FREE * live, _FEW_BYTES * len(statuses))
+    return Finding(BETWEEN_STEPS, Severity.WARNING, what, evidence, _EXPAND if scattered else "")
+
+
+def _within_step(why: list[str]) -> Finding:
+    what = "the job was not cut between two steps with its cache freed, so all its GPU memory is copied"
+    fix = "none if the job was starting or evaluating; if its steps are long, raise the setting `step_wait`"
+    return Finding(WITHIN_STEP, Severity.WARNING, what, "; ".join(why), fix)

@@ -1,0 +1,107 @@
+"""Find the end of a training step at which all ranks stand (docs/internals/between-steps.md). No I/O.
+
+Each rank stops at the next end of a step, and its NCCL calls stay free. A rank that stands while another
+has already begun the following step is told to go on to the next end.
+
+NCCL's call counts decide who is behind, not the ranks' numbers of steps: those differ for good once a rank
+has stepped an optimizer alone. So when all stand, they stand at a quiesce point (quiesce.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+
+from cw_snapshot._text import first_lines
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    QuiesceReply,
+    QuiesceReport,
+    RankStatus,
+    SeekEndReply,
+    SeekReply,
+)
+from cw_snapshot.coordinator.protocol.quiesce import raise_targets, unreached_targets
+
+_STEPS_TO_WAIT = 3
+"""A search needs the rest of a step, and one more step if a rank had just begun it. The third is a margin."""
+_SLACK_SECONDS = 2.0
+_MAX_REASONS = 4
+
+
+class StepEndSearch:
+    """The coordinator's side of the search. In each round it gets the ranks' statuses, and returns what they
+    are to do next.
+
+    :param longest: how long the search may last. It ends sooner if the job's steps are short, since a job
+        that has missed three steps is doing something else, such as an evaluation.
+    """
+
+    def __init__(self, longest: timedelta) -> None:
+        self._longest = longest.total_seconds()
+        self._begun: float | None = None
+        self._sent_on: set[int] = set()
+
+    def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
+        """Return a reply for each participant that takes part in the search.
+
+        :param now: seconds on a monotonic clock.
+        """
+        seeking = {name: reports[name]["seeking"] for name in sorted(reports) if "seeking" in reports[name]}
+        names = [f"{name} pid {one['pid']}".strip() for name, own in seeking.items() for one in own["ranks"]]
+        ranks = [one for own in seeking.values() for one in own["ranks"]]
+        self._begun = now if self._begun is None else self._begun
+        if not any(own["wanted"] for own in seeking.values()):
+            return dict.fromkeys(seeking, SeekEndReply(step="sought", why=["the job has not asked for it"]))
+        why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
+        why = why or self._obstacles(names, ranks)
+        behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
+        found = not why and all(map(_stands, ranks)) and not any(behind)
+        if not (why or found):
+            why = self._overdue(names, ranks, now - self._begun)
+        if why or found:
+            return dict.fromkeys(seeking, SeekEndReply(step="sought", why=first_lines(why, _MAX_REASONS)))
+        each = iter(self._orders(ranks, behind))
+        return {
+            name: SeekReply(step="seek", values=[next(each) for _ in own["ranks"]])
+            for name, own in seeking.items()
+        }
+
+    def _obstacles(self, names: Sequence[str], ranks: Sequence[RankStatus]) -> list[str]:
+        if not self._longest:
+            return ["the setting `step_wait` is 0"]
+        what = "has made no step of a torch optimizer on a GPU, or has no hook"
+        if not ranks:
+            return [f"the job {what}"]
+        return [f"{name} {what}" for name, rank in zip(names, ranks, strict=True) if "steps" not in rank]
+
+    def _overdue(self, names: Sequence[str], ranks: Sequence[RankStatus], waited: float) -> list[str]:
+        step = max(rank["steps"]["longest_ms"] for rank in ranks) / 1000
+        limit = min(self._longest, _STEPS_TO_WAIT * step + _SLACK_SECONDS) if step else self._longest
+        if waited <= limit:
+            return []
+        late = [name for name, rank in zip(names, ranks, strict=True) if not _stands(rank)]
+        usual = f"; its steps took up to {step:.1f} s" if step else ""
+        return [
+            f"the job reached no common end of a step in {waited:.1f} s{usual}",
+            *(f"{name} is within a step, or does not train" for name in late),
+        ]
+
+    def _orders(self, ranks: Sequence[RankStatus], behind: Sequence[bool]) -> list[dict[str, int]]:
+        """Return for each rank the step at whose end it must not stand, if any.
+
+        Ranks may also wait for each other without NCCL. So a rank with fewer steps than another goes on too,
+        but only once, in case the numbers differ for good.
+        """
+        furthest = max(rank["steps"]["number"] + (not _stands(rank)) for rank in ranks)
+        orders = []
+        for place, rank in enumerate(ranks):
+            number = rank["steps"]["number"]
+            goes_on = _stands(rank) and (behind[place] or (number < furthest and place not in self._sent_on))
+            orders.append({"pass": number} if goes_on else {})
+            if goes_on:
+                self._sent_on.add(place)
+        return orders
+
+
+def _stands(rank: RankStatus) -> bool:
+    return rank["steps"]["stands"]

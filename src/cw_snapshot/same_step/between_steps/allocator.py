@@ -1,0 +1,73 @@
+"""Removes the free blocks of torch's caching allocator from what a take copies and stores."""
+
+from __future__ import annotations
+
+import ctypes
+from collections import defaultdict
+from typing import Any
+
+_LARGEST_SMALL = 1 << 20
+"""The largest request that the pool of small blocks serves (kSmallSize in torch's allocator)."""
+_DEFAULT_POOL = (0, 0)
+
+
+def trim(torch: Any) -> tuple[int, int, int]:
+    """Give free segments back to the driver, and fill the free blocks of the others with zeros, which a
+    snapshot does not store.
+
+    Call this only at a quiesce point: freeing waits for all GPU work, and so for the peers of NCCL's calls.
+
+    :returns: the bytes that the allocator held before, those that it holds now, and those of live tensors.
+    """
+    cuda = torch.cuda
+    # Only GPUs with memory are touched: a call on any other would create a context there.
+    devices = [device for device in range(cuda.device_count()) if cuda.memory_reserved(device)]
+    before = sum(map(cuda.memory_reserved, devices))
+    for device in devices:
+        cuda.synchronize(device)
+    cuda.empty_cache()
+    if cuda.get_allocator_backend() == "native":  # no other lists its blocks
+        for device, requests in free_blocks(cuda.memory_snapshot()).items():
+            with cuda.device(device):
+                _zero(cuda, device, requests)
+        cuda.empty_cache()  # a request that the allocator rounds up may have made a new segment
+    return before, sum(map(cuda.memory_reserved, devices)), sum(map(cuda.memory_allocated, devices))
+
+
+def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int]]]:
+    """Return for each GPU the size and stream of the requests that take up its free blocks, largest first.
+
+    Private pools are left out: a CUDA graph uses its pool's free blocks whenever it is replayed.
+    """
+    requests = defaultdict(list)
+    for segment in segments:
+        if tuple(segment["segment_pool_id"]) != _DEFAULT_POOL:
+            continue
+        for size in (block["size"] for block in segment["blocks"] if block["state"] == "inactive"):
+            if segment["segment_type"] == "small":
+                sizes = [min(_LARGEST_SMALL, size - done) for done in range(0, size, _LARGEST_SMALL)]
+            else:
+                sizes = [size] if size > _LARGEST_SMALL else []  # the other pool would serve it
+            requests[segment["device"]] += [(one, segment["stream"]) for one in sizes]
+    return {device: sorted(own, reverse=True) for device, own in requests.items()}
+
+
+def _zero(cuda: Any, device: int, requests: list[tuple[int, int]]) -> None:
+    """Allocate each block before writing to it: another thread of the job may have got it since the list was
+    made. The driver writes the zeros, because the job's dispatch modes and profilers would see an operator.
+    """
+    fill = ctypes.CDLL("libcuda.so.1").cuMemsetD8Async
+    fill.argtypes = [ctypes.c_uint64, ctypes.c_ubyte, ctypes.c_size_t, ctypes.c_void_p]
+    owned = []
+    try:
+        for size, stream in requests:
+            owned.append(cuda.caching_allocator_alloc(size, device, stream))
+        cuda.synchronize(device)  # another thread may have queued work on a block's former contents
+        for address, (size, _) in zip(owned, requests):
+            # On the default stream: the job may have destroyed the block's own.
+            if result := fill(address, 0, size, None):
+                raise RuntimeError(f"cuMemsetD8Async returned {result}")
+        cuda.synchronize(device)
+    finally:
+        for address in owned:
+            cuda.caching_allocator_delete(address)

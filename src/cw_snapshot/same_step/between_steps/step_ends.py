@@ -1,0 +1,106 @@
+"""Tells libcwnccl.so where a training's steps end. The library holds the thread there if a take asks."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import threading
+from collections import deque
+from typing import Any, Callable
+
+from ..waiting import say
+from . import allocator
+
+_MOST_OPTIMIZERS = 256
+
+
+class OptimizerTurns:
+    """Finds the optimizer whose step ends a training step.
+
+    Several optimizers step in turn, and a turn is over when an optimizer steps again. The last optimizer of
+    the previous turn is expected to end this turn too.
+    """
+
+    def __init__(self) -> None:
+        self._turn: deque[int] = deque(maxlen=_MOST_OPTIMIZERS)
+        self._last = 0
+
+    def ends_step(self, optimizer: int) -> bool:
+        """:param optimizer: the id of the optimizer that has just stepped."""
+        if optimizer in self._turn:
+            self._last = self._turn[-1]
+            self._turn.clear()
+        self._turn.append(optimizer)
+        self._last = self._last or optimizer
+        return optimizer == self._last
+
+
+class _StepEnds(threading.local):
+    """Each thread has its own state, since a framework may train in any thread."""
+
+    def __init__(self, torch: Any, library: ctypes.CDLL) -> None:
+        self._torch = torch
+        self._step_ended = library.cwsnapStepEnded
+        self._trimmed = library.cwsnapTrimmed
+        self._trimmed.argtypes = [ctypes.c_uint64] * 3 + [ctypes.c_char_p]
+        self._trimmed.restype = None
+        self._turns = OptimizerTurns()
+        self._in_step = False
+
+    def step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+        if self._in_step:  # an optimizer that another one wraps
+            return plain(optimizer, *args, **kwargs)
+        self._in_step = True
+        try:
+            result = plain(optimizer, *args, **kwargs)
+        finally:
+            self._in_step = False
+        if self._may_stop() and self._turns.ends_step(id(optimizer)) and self._step_ended():
+            self._trim()
+        return result
+
+    def _may_stop(self) -> bool:
+        """A backward pass still needs its activations, and freeing memory would break a graph's capture."""
+        torch = self._torch
+        if not torch.cuda.is_initialized() or torch._C._current_graph_task_id() >= 0:
+            return False
+        return not torch.cuda.is_current_stream_capturing()
+
+    def _trim(self) -> None:
+        try:
+            sizes, failure = allocator.trim(self._torch), ""
+        except Exception as error:  # the take goes on with all bytes, and the job must not get our error
+            sizes, failure = (0, 0, 0), repr(error)[:200]
+        self._trimmed(*sizes, failure.encode(errors="replace"))
+
+
+def start() -> None:
+    """Patch torch's optimizers. If that fails, the job runs without the hook, and says why."""
+    try:
+        _patch()
+    except Exception as error:
+        say(
+            f"takes will not cut between steps: libcwnccl.so is not preloaded, or torch is too old: {error!r}"
+        )
+
+
+def _patch() -> None:
+    import torch
+
+    ends = _StepEnds(torch, ctypes.CDLL(None))
+    wrap_step = torch.optim.Optimizer.profile_hook_step
+    is_traced = torch.compiler.is_dynamo_compiling
+
+    def with_step_end(step: Callable[..., Any]) -> Callable[..., Any]:
+        plain = wrap_step(step)
+
+        @functools.wraps(plain)
+        def patched(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            if is_traced():
+                return plain(optimizer, *args, **kwargs)
+            return ends.step(plain, optimizer, args, kwargs)
+
+        return patched
+
+    # torch passes the `step` of each class of optimizers through this function, once.
+    torch.optim.Optimizer.profile_hook_step = staticmethod(with_step_end)

@@ -1,0 +1,64 @@
+"""Ranks on two nodes are cut at the same step. Only CUDA is a stand-in."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from tests.support import real_nccl
+from tests.support.between_steps import JOB, assert_undisturbed, cuts, python_with, with_kernels
+from tests.support.engine import eventually, losses
+from tests.support.lab.nccl_torch import Training, job
+
+__all__ = ["job"]  # fixtures
+
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow, real_nccl.needed]
+
+
+def start(job: Training, *options: str) -> None:
+    run = ("--gpu", "--between-steps", "--nproc-per-node", "1", *options)
+    job.train("n1,n2", *python_with(with_kernels(job.variables)), run=run)
+
+
+def steps_of_cut(report: Any) -> list[int]:
+    found = sorted(cuts(report))
+    assert [code for code, _ in found] == ["cut-between-steps"] * 2, found
+    return [int(re.findall(r"after step (\d+)", evidence)[0]) for _, evidence in found]
+
+
+def test_takes_a_restore_and_a_migration(job: Training) -> None:
+    job.program = (JOB,)
+    start(job)
+    for _ in range(3):
+        first, second = steps_of_cut(job.take("--gpu"))
+        assert first == second + 3, "rank 0 has made three steps alone"
+        job.wait_steps(2)
+    job.kill()
+    reached = {rank: len(lines) for rank, lines in losses(job.out).items()}
+    job.restore("latest:train", "n3,n1")
+    job.wait_steps(5)
+    assert {lines[reached[rank]].split()[1] for rank, lines in losses(job.out).items()} == {str(second)}
+
+    steps_of_cut(job.engine.ok("migrate", "train", "--gpu", "--from", "n1", "--to", "n2", "--json").json)
+    job.wait_steps(5)
+
+    (job.out / "evaluate").touch()
+    eventually("it evaluates", (job.out / "evaluates").exists)
+    job.engine.environment["CW_SNAPSHOT_STEP_WAIT"] = "1s"
+    assert [code for code, _ in cuts(job.take("--gpu"))] == ["cut-within-step"] * 2
+    (job.out / "evaluate").unlink()
+    job.wait_steps(5)
+    assert_undisturbed(job.out)
+
+
+def test_beside_the_same_step_hook(job: Training) -> None:
+    job.program = (JOB, "--no-steps-alone")
+    start(job, "--same-step")
+    before = job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"]
+    assert len(set(steps_of_cut(job.take("--gpu")))) == 1
+    job.wait_steps(10)
+    assert job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == before
+    assert not [line for line in job.logs() if "same-step recovery is off" in line]
+    assert_undisturbed(job.out)
