@@ -30,7 +30,7 @@ USER_SOCKET = Path("/run/cw-snapshot/agent.sock")
 _PREFIX = "CW_SNAPSHOT_"
 _MAX_THREADS = 1024
 _UPLOADS = 64
-"""The default of `uploads`. One request to S3 carries 85-90 MB/s, so these fill a link of 45 Gbit/s."""
+"""The requests in flight at the start of a take or restore whose `uploads` is unset."""
 _MAX_COUNT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
@@ -224,8 +224,8 @@ class Settings:
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
     uploads: int | None = None
-    """The most uploads that a tree has in flight, and the most downloads of its restore; None for the
-    default. A coordinator's value overrides those of the nodes.
+    """The most uploads that a tree has in flight, and the most downloads of its restore; None to
+    follow the link. A coordinator's value overrides those of the nodes.
     """
     page_worker_size: int | None = None
     """The size from which the memory of a process or GPU is stored by a worker process of its own; 0 for
@@ -297,7 +297,7 @@ class Settings:
 
     @property
     def upload_limit(self) -> int:
-        """Return `uploads`, or its default if that is unset."""
+        """Return `uploads`, or if that is unset, the number of requests to begin with."""
         return self.uploads or _UPLOADS
 
     def trusts(self, container: Container | None) -> bool:
