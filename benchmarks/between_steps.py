@@ -50,9 +50,8 @@ def _step(e: Engine, number: int) -> tuple[int, list[tuple[int, int]]]:
 
 def _stored(e: Engine, snapshot: str, segments: Sequence[tuple[int, int]]) -> int:
     repository = Repository.open(e.repository)
-    streams = load_manifest(
-        repository, repository.read_commit(repository.find(snapshot)).manifests[0]
-    ).streams
+    (tree,) = repository.read_commit(repository.find(snapshot)).nodes
+    streams = load_manifest(repository, tree.ref).streams
     # The rank has the most memory.
     extents = max((one.extents for one in streams.values()), key=lambda extents: extents["pages"].sum())
     data = extents[extents["chunk"] != ZERO]

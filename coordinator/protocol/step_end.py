@@ -9,8 +9,9 @@ has stepped an optimizer alone. So when all stand, they stand at a quiesce point
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
+from itertools import chain
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
@@ -48,18 +49,18 @@ class StepEndSearch:
         """
         seeking = {name: reports[name]["seeking"] for name in sorted(reports) if "seeking" in reports[name]}
         names = [f"{name} pid {one['pid']}".strip() for name, own in seeking.items() for one in own["ranks"]]
-        ranks = [one for own in seeking.values() for one in own["ranks"]]
+        ranks = list(chain.from_iterable(own["ranks"] for own in seeking.values()))
         self._begun = now if self._begun is None else self._begun
         if not any(own["wanted"] for own in seeking.values()):
-            return dict.fromkeys(seeking, SeekEndReply(step="sought", why=["the job has not asked for it"]))
+            return _ended(seeking, ["the job has not asked for it"])
         why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
-        why = why or self._obstacles(names, ranks)
+        if why := why or self._obstacles(names, ranks):
+            return _ended(seeking, why)
         behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
-        found = not why and all(map(_stands, ranks)) and not any(behind)
-        if not (why or found):
-            why = self._overdue(names, ranks, now - self._begun)
-        if why or found:
-            return dict.fromkeys(seeking, SeekEndReply(step="sought", why=first_lines(why, _MAX_REASONS)))
+        if all(map(_stands, ranks)) and not any(behind):
+            return _ended(seeking, [])
+        if why := self._overdue(names, ranks, now - self._begun):
+            return _ended(seeking, why)
         each = iter(self._orders(ranks, behind))
         return {
             name: SeekReply(step="seek", values=[next(each) for _ in own["ranks"]])
@@ -101,6 +102,10 @@ class StepEndSearch:
             if goes_on:
                 self._sent_on.add(place)
         return orders
+
+
+def _ended(participants: Iterable[str], why: Sequence[str]) -> dict[str, QuiesceReply]:
+    return dict.fromkeys(participants, SeekEndReply(step="sought", why=first_lines(why, _MAX_REASONS)))
 
 
 def _stands(rank: RankStatus) -> bool:

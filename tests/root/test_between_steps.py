@@ -49,11 +49,13 @@ def job(engine: Engine, cuda_torch: dict[str, str]) -> Iterator[SteppingJob]:
 
 @pytest.mark.quick("between-steps")
 def test_the_cache_is_left_out_and_the_losses_stay(job: SteppingJob) -> None:
+    assert not (job.out / "zeroed").exists()
     ((code, evidence),) = cuts(job.take())
     assert code == "cut-between-steps", evidence
     step, held, kept, _ = map(int, re.findall(r"\d+", evidence))
     assert held - kept >= 64
     job.trains()
+    assert (job.out / "zeroed").exists()
     job.engine.stop("train")
     reached = len(losses(job.out)[0])
     job.engine.restore("latest:train", "--files", "keep")

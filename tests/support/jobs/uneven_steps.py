@@ -2,6 +2,7 @@
 
 It accumulates gradients, and has two optimizers, of which one wraps a third. With several ranks it uses DDP,
 and rank 0 has made steps alone before. It evaluates while the file `evaluate` is in the output folder.
+It makes the file `zeroed` if a free block beside a live tensor has lost its contents.
 It starts over every PERIOD steps, so the first losses show what all later ones must be.
 """
 
@@ -59,6 +60,8 @@ def main():
         dist.init_process_group("nccl")
         model = nn.parallel.DistributedDataParallel(plain)
     data = torch.randn(2, PERIOD, 2, 8, 16)[RANK % 2].cuda()
+    neighbour = torch.ones(2 << 20, dtype=torch.uint8, device="cuda")  # keeps a segment of 20 MiB
+    torch.ones_like(neighbour)
     for step in itertools.count(1):
         if step % PERIOD == 1:
             with torch.no_grad():
@@ -74,6 +77,11 @@ def main():
         del activations
         for optimizer in optimizers:
             optimizer.step()
+        free_block = torch.empty_like(neighbour)
+        if not free_block.any():
+            (args.out / "zeroed").touch()
+        assert free_block.copy_(neighbour).all()
+        del free_block
         with (args.out / f"losses.{RANK}").open("a") as out:
             out.write(f"{RANK} {step} {loss.item().hex()}\n")
         while rank_0_says((args.out / "evaluate").exists()):

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
-from cw_snapshot.coordinator.protocol import acceptor
+from cw_snapshot.coordinator.protocol import acceptor, deadlines
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
 from cw_snapshot.coordinator.records.jobs import local
@@ -78,6 +78,9 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
         "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
         "handshakes at the net plugin's port": [in_c("native/nccl_net/acceptor.cc", "kMaxHandshakes")],
+        "time that a take waits for the end of a step": [
+            deadlines.step_wait(None, stop=stop).total_seconds() for stop in (False, True)
+        ],
         "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
         "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
         "buffers of one take, with its [page workers](../internals/page-workers.md)": [

@@ -39,7 +39,7 @@ def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int
 
     Private pools are left out: a CUDA graph uses its pool's free blocks whenever it is replayed.
     """
-    requests = defaultdict(list)
+    requests: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for segment in segments:
         if tuple(segment["segment_pool_id"]) != _DEFAULT_POOL:
             continue
