@@ -343,7 +343,7 @@ def run_with_prefetch(
     workers = WorkerPool(monitor, stage.fetched, working, name=name, threads=threads, worker_init=worker_init)
     try:
         with monitor.reporting():
-            stage.add_fetchers(fetchers)
+            stage.start(fetchers)
             workers.join()
             monitor.check()
     finally:
@@ -375,12 +375,19 @@ class _FetchStage(Generic[T, U]):
         self._left = len(items)
         self._pools: list[WorkerPool[T]] = []
         self._fetchers = 0
+        self._answered = threading.Event()
         self._in_flight = BufferPool(monitor, object, 0)
         self.fetched: WorkQueue[U] = WorkQueue(monitor)
         self.room = BufferPool(monitor, object, 0)
         """Has a place for each result that may exist. A worker gives it back."""
 
-    def add_fetchers(self, count: int) -> None:
+    def start(self, fetchers: int) -> None:
+        """Start `fetchers` threads, and all that the window allows if the first result is slow to come."""
+        self._add_fetchers(fetchers)
+        if not self._answered.wait(_REMOTE_SECONDS):
+            self._add_fetchers(self._window.size)
+
+    def _add_fetchers(self, count: int) -> None:
         """Start up to `count` more threads, as far as the window and the items left have use for them."""
         with self._monitor.changed:
             count = max(0, min(count, min(self._window.size, self._left) - self._fetchers))
@@ -409,7 +416,10 @@ class _FetchStage(Generic[T, U]):
         self.room.take()
         self._in_flight.take()
         begun, awaited = time.monotonic(), self.fetched.awaited_items
-        result = self._fetch(item)
+        try:
+            result = self._fetch(item)
+        finally:
+            self._answered.set()
         with self._monitor.changed:
             self.fetched.put(result)
             self._left -= 1
@@ -418,7 +428,7 @@ class _FetchStage(Generic[T, U]):
             more = 0
             if self.fetched.awaited_items > awaited and not self._wanted.empty:
                 more = self._window.size if time.monotonic() - begun > _REMOTE_SECONDS else 1
-            self.add_fetchers(more)
+            self._add_fetchers(more)
             self._in_flight.give(None)
 
 

@@ -222,6 +222,7 @@ def test_more_fetchers_start_only_while_the_workers_wait(
 ) -> None:
     fetchers: set[threading.Thread] = set()
     done: list[int] = []
+    monkeypatch.setattr("cw_snapshot.storage.pipeline._REMOTE_SECONDS", 60)
     awaited = count(step=slow == "fetch")
     monkeypatch.setattr(WorkQueue, "awaited_items", property(lambda _: next(awaited), lambda *_: None), False)
 
@@ -242,6 +243,12 @@ def test_a_queue_counts_the_items_that_a_reader_waited_for() -> None:
     queue.put(1)
     queue.put(2)
     assert queue.awaited_items == 1
+
+
+def test_a_store_that_is_slow_to_answer_gets_the_whole_window_at_once() -> None:
+    together = threading.Barrier(8)
+    options = {"name": "t", "fetchers": 2, "threads": 1, "window": RequestWindow(8)}
+    run_with_prefetch(PipelineMonitor(), range(8), lambda _: together.wait(60) + 1, lambda: int, **options)
 
 
 def test_fetchers_pause_when_the_window_shrinks() -> None:
