@@ -69,6 +69,9 @@ class JsonFields:
             raise ValueError(f'field "{key}" is missing')
         return self._document[key]
 
+    def has(self, key: str) -> bool:
+        return self._document.get(key) is not None
+
     def text(self, key: str) -> str:
         value = self._get(key)
         if not isinstance(value, str):

@@ -564,6 +564,18 @@ class PruneRefusedError(IntegrityError):
     blames = Blame.STORE
 
 
+class FolderNotPrunedError(IntegrityError):
+    """Folder {folder} was not pruned: objects are damaged or missing, so the prune can't tell which of the
+    folder's data the snapshots need.
+
+    Fix: `cw-snapshot repo repair-index` repairs indexes. Use `cw-snapshot rm` to delete a snapshot that can't
+    be repaired.
+    """
+
+    code = "folder-not-pruned"
+    blames = Blame.STORE
+
+
 class StoppedError(CwError):
     """Stopped, because another part of the same operation failed first: {what}
 

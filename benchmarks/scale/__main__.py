@@ -22,6 +22,7 @@ PARTS: tuple[str, ...] = (
     "locations",
     "take_pages",
     "maintenance",
+    "large_repository",
     "watching",
     "gpu_pause",
     "cluster_store",

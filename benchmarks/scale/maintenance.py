@@ -19,12 +19,14 @@ from cw_snapshot.storage.format.commit import SnapshotRef, node_manifests
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import EXTENT, ManifestRef
 from cw_snapshot.storage.format.packs import ENTRY, Frames, PackBuilder, pack_capacity
+from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.write.batches import StoredStream
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.writer import TreeWriter
 
 _TREES = 1
@@ -34,29 +36,40 @@ nodes are.
 """
 
 
-def _invent_pack(repository: Repository, folder: Path, rng: np.random.Generator) -> IndexedPack:
+def _invent_pack(
+    writer: TreeWriter, repository: Repository, chunks: int, rng: np.random.Generator
+) -> IndexedPack:
     """Store a pack with a true footer, whose chunks have random ids and one byte each."""
-    buffer = memoryview(bytearray(pack_capacity(CHUNKS_PER_PACK, 1, CHUNKS_PER_PACK)))
-    cipher = repository.cipher.for_new_pack()
-    builder = PackBuilder(buffer, cipher, target=CHUNKS_PER_PACK, max_entries=CHUNKS_PER_PACK)
-    entries = np.zeros(CHUNKS_PER_PACK, ENTRY)
-    entries["id"] = np.frombuffer(rng.bytes(32 * CHUNKS_PER_PACK), "<u8").reshape(-1, 4)
+    buffer = memoryview(bytearray(pack_capacity(chunks, 1, chunks)))
+    builder = PackBuilder(buffer, repository.cipher.for_new_pack(), target=chunks, max_entries=chunks)
+    entries = np.zeros(chunks, ENTRY)
+    entries["id"] = np.frombuffer(rng.bytes(32 * chunks), "<u8").reshape(-1, 4)
     entries["stored"], entries["raw"], entries["codec"] = 1, PAGE_SIZE, 1
     builder.reserve(Frames(data=buffer, entries=memoryview(bytearray(entries.tobytes()))))
-    digest, data = builder.finish()
-    path = folder / layout.pack_name(digest)
+    digest, data = builder.finish(writer.folder)
+    path = Path(repository.backend.location) / layout.pack_name(digest)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
     return IndexedPack(digest, len(data), builder.footer.entries, b"")
 
 
-def _invent_tree(repository: Repository, folder: Path, packs: int, seed: int) -> ManifestRef:
+def invent_tree(
+    repository: Repository,
+    packs: int,
+    seed: int,
+    chunks: int = CHUNKS_PER_PACK,
+    history: TreeHistory | None = None,
+) -> ManifestRef:
+    """Store a tree of `packs` packs with `chunks` chunks each, in a repository that is a directory."""
     rng = np.random.default_rng(seed)
-    made = [_invent_pack(repository, folder, rng) for _ in range(packs)]
-    ids = np.concatenate([pack.entries["id"] for pack in made])
-    extents = np.zeros(len(ids), EXTENT)
-    extents["start"], extents["pages"] = PAGE_SIZE * np.arange(len(ids)), 1
-    with TreeWriter(repository, LocalBroker(ChunkIndex(())), threads=1, memory=BUFFERS) as writer:
+    broker: ChunkBroker = LocalBroker(ChunkIndex(()))
+    if history:
+        broker = KnownChunks(repository, history, broker)
+    with TreeWriter(repository, broker, threads=1, memory=BUFFERS) as writer:
+        made = [_invent_pack(writer, repository, chunks, rng) for _ in range(packs)]
+        ids = np.concatenate([pack.entries["id"] for pack in made])
+        extents = np.zeros(len(ids), EXTENT)
+        extents["start"], extents["pages"] = PAGE_SIZE * np.arange(len(ids)), 1
         for pack in made:
             writer.add_stored_pack(pack)
         writer.add_stored_stream(StoredStream("memory", None, extents, ids))
@@ -86,7 +99,7 @@ def _costs(trees: int, packs: int) -> dict[str, Cost]:
         folder = Path(name)
         backend = CountingBackend(folder)
         repository = Repository.init(backend)
-        refs = [_invent_tree(repository, folder, packs, seed) for seed in range(trees)]
+        refs = [invent_tree(repository, packs, seed) for seed in range(trees)]
         nodes = node_manifests([f"n{tree}" for tree in range(trees)], refs, ())
         indexes = [ref.index for ref in refs if ref.index]
         commit = repository.commit(job="job", incarnation=0, nodes=nodes, indexes=indexes)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, prune, same_step, topics
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
@@ -64,6 +64,8 @@ ROUTES: dict[str, TopicRoute] = {
     topics.CACHE: TopicRoute("node.cache_topic:answer", for_users=True),
     topics.GUARD: TopicRoute("node.lease_guard_start:guard"),
     topics.LEASE: TopicRoute("node.lease_witness:answer"),
+    # The repository
+    prune.PRUNE_FOLDER: TopicRoute("node.folder_pruner:answer"),
     # The node's health
     checkup.CHECKUP: TopicRoute("node.monitoring.checkup:checkup"),
     checkup.MACHINE: TopicRoute("node.monitoring.machine_checkup:answer"),

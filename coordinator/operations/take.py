@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
+from typing import Any
 
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
@@ -299,10 +300,7 @@ def _build_commit(
     samples = [one.pop("sample", "") for one in stored]  # not for the report
     if len(samples) > GROUP_SIZE and any(samples):
         summary["samples"] = samples
-    refs = [
-        ManifestRef(one["manifest"], one["size"], one["index"], one.get("locations"), one.get("metadata"))
-        for one in stored
-    ]
+    refs = list(map(_manifest_of, stored))
     return Commit(
         job=request.job,
         snapshot=new_snapshot_id(now),
@@ -313,6 +311,18 @@ def _build_commit(
         name=request.name,
         before=before,
         summary=summary,
+    )
+
+
+def _manifest_of(stored: Mapping[str, Any]) -> ManifestRef:
+    """Return the tree that a node has reported as `StoredPages`."""
+    return ManifestRef(
+        stored["manifest"],
+        stored["size"],
+        stored["index"],
+        stored.get("locations"),
+        stored.get("metadata"),
+        folders=frozenset(stored["folders"]) if "folders" in stored else None,
     )
 
 

@@ -285,6 +285,8 @@ class CommandTaskExecutor(TaskExecutor):
         if not ended.document.get("skipped"):
             freed = ended.document.get("freed_bytes", 0)
             self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
+        if behind := ended.document.get("behind"):
+            self._log(f"repository: warning: {behind}")
         return RunOutcome.GOOD
 
     # -- telling others ----------------------------------------------------------------------

@@ -43,6 +43,9 @@ BAD = "bad/"
 damaged.
 """
 
+FOLDERS = tuple(f"{number:02x}" for number in range(256))
+"""The folders of packs. A *large* repository also keeps index objects and trash entries in such folders."""
+
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
@@ -56,12 +59,28 @@ def content_digest(data: Bytes) -> str:
     return blake3(data).hexdigest()
 
 
+def folder_of_pack(digest: str) -> str:
+    return digest[:2]
+
+
 def pack_name(digest: str) -> str:
-    return f"{PACKS}{digest[:2]}/{digest}"
+    return f"{PACKS}{folder_of_pack(digest)}/{digest}"
 
 
-def index_name(digest: str) -> str:
-    return INDEXES + digest
+def in_folder(prefix: str, folder: str) -> str:
+    """Return the prefix of one folder below `prefix`, or `prefix` itself if `folder` is empty."""
+    return f"{prefix}{folder}/" if folder else prefix
+
+
+def folder_in(name: str) -> str:
+    """Return the folder in the name of an index object or a trash entry, or "" if the name has none."""
+    parts = name.split("/")
+    return parts[1] if len(parts) == 3 else ""
+
+
+def index_name(key: str) -> str:
+    """:param key: the object's digest, which in a large repository follows its folder and a slash."""
+    return INDEXES + key
 
 
 def manifest_name(digest: str) -> str:

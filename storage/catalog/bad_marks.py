@@ -60,7 +60,9 @@ def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> Non
         if isinstance(problem, ChunkDamagedError | PackDamagedError)
         and (digest := layout.digest_of(problem.fields["name"])) is not None
     }
-    known = trash.marked_among(trash.read_trash(repository.backend, repository.cipher), damaged)
+    backend = repository.backend
+    known = trash.MarkedPacks(backend, repository.cipher)
+    new = sorted(digest for digest in damaged if digest not in known)
     trash.mark_for_deletion(
-        repository.backend, repository.cipher, trash.SHORTEST_GRACE, sorted(damaged - set(known)), ()
+        backend, repository.cipher, trash.SHORTEST_GRACE, new, (), large=repository.config.large
     )

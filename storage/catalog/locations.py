@@ -8,11 +8,14 @@ A reader reads the trash, then the tree's locations, then the locations of its g
 chunk. It searches the index objects if the locations are missing or damaged, if a pack is gone, or if a prune
 may delete a pack within the hour by the reader's clock. It loads the whole index only if chunks are still
 missing, or to find another copy of a damaged chunk.
+
+In a large repository a prune moves a chunk only within its folder. So only the index objects of those folders
+are searched that the locations name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -64,8 +67,10 @@ class ChunkSearch:
     :param avoid: digests of packs that must not be used.
     """
 
-    def __init__(self, repository: Repository, manifest: Manifest, avoid: Collection[str] = ()) -> None:
+    def __init__(self, repository: Repository, manifest: Manifest, avoid: Container[str] = ()) -> None:
         self._repository, self._manifest, self._avoid = repository, manifest, avoid
+        self.repository = repository
+        """The part of the repository whose index objects can have the missing chunks."""
         self.packs: dict[str, IndexedPack] = {}
         """The packs found so far, by digest."""
         self.missing: NDArray[np.int64] = np.argsort(manifest.chunks[:, 0])
@@ -84,17 +89,25 @@ class ChunkSearch:
         """Search the tree's own locations, and then those of its group until nothing is missing. Locations
         that can't be read are skipped.
         """
-        for digest in dict.fromkeys((self._manifest.locations, *ref.peers)):
-            if digest is not None and len(self.missing):
+        digests = [digest for digest in dict.fromkeys((self._manifest.locations, *ref.peers)) if digest]
+        folders: set[str] = set()
+        read = 0
+        for digest in digests:
+            if len(self.missing):
                 with suppress(IntegrityError):
-                    self._add(self._useful(read_locations(self._repository, digest)))
+                    packs = read_locations(self._repository, digest)
+                    read += 1
+                    folders.update(layout.folder_of_pack(pack.digest) for pack in packs)
+                    self._add(self._useful(packs))
+        if 0 < read == len(digests) and self._repository.folders is None:
+            self.repository = self._repository.in_folders(folders)
 
     def in_index(self) -> None:
-        """If chunks are missing, search all index objects of the repository, a few at a time. Damaged ones
+        """If chunks are missing, search the index objects of `repository`, a few at a time. Damaged ones
         are skipped.
         """
         if len(self.missing):
-            self._add(list(self._repository.read_indexes(lambda _: None, self._useful).values()))
+            self._add(list(self.repository.read_indexes(lambda _: None, self._useful).values()))
 
     def _useful(self, packs: Iterable[IndexedPack]) -> list[IndexedPack]:
         """Return the usable packs that seem to hold a missing chunk, judging by the first word of the ids.
@@ -102,10 +115,11 @@ class ChunkSearch:
         """
         useful = []
         for pack in packs:
-            if pack.digest not in self._avoid and pack.digest not in self.packs:
-                heads = pack.entries["id"][:, 0]
-                if (self._heads.take(self._heads.searchsorted(heads), mode="clip") == heads).any():
-                    useful.append(replace(pack, entries=pack.entries.copy()))
+            heads = pack.entries["id"][:, 0]
+            has_missing = (self._heads.take(self._heads.searchsorted(heads), mode="clip") == heads).any()
+            # `avoid` is asked last, because it may have to read the trash of the pack's folder.
+            if has_missing and pack.digest not in self.packs and pack.digest not in self._avoid:
+                useful.append(replace(pack, entries=pack.entries.copy()))
         return useful
 
     def _add(self, packs: Sequence[IndexedPack]) -> None:

@@ -4,9 +4,10 @@ index.
 
 from __future__ import annotations
 
+import copy
 import math
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime, timezone
@@ -15,7 +16,7 @@ from typing import Any
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
@@ -55,14 +56,21 @@ from cw_snapshot.storage.format.commit import (
     new_snapshot_id,
 )
 from cw_snapshot.storage.format.config import RepositoryConfig, decode_config, encode_config, new_config
-from cw_snapshot.storage.format.index import MAX_INDEX_SIZE, ChunkIndex, IndexedPack, decode_index
+from cw_snapshot.storage.format.index import (
+    MAX_INDEX_SIZE,
+    ChunkIndex,
+    IndexedPack,
+    decode_index,
+    encode_fence,
+    encode_index,
+)
 from cw_snapshot.storage.format.packs import read_footer
 from cw_snapshot.storage.pages import Bytes
 
 _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
 _LISTING_TRIES = 8
-_INDEX_BATCH = 8 << 20
+INDEX_BATCH = 8 << 20
 MAX_PREDECESSORS = 256
 """The most earlier snapshots of its job that a commit lists. That list orders snapshots without trusting
 clocks.
@@ -93,6 +101,8 @@ class Repository:
         `with deleting(snapshot) as record:`. `record` is the audit entry, a dict, in which the deleting code
         may set `outcome`.
         """
+        self.folders: frozenset[str] | None = None
+        """The only folders whose packs and index objects are listed; None for all. See `in_folders`."""
 
     @classmethod
     def init(
@@ -102,12 +112,14 @@ class Repository:
         chunker: ChunkerParams | None = None,
         keys: Sequence[WrappingSecret] = (),
         effort: Argon2Cost | None = None,
+        large: bool = False,
     ) -> Repository:
         """Create a repository in an empty store, with a new random id and a random key for hashing chunks.
 
         :param keys: the passphrases or key files, each of which will open the repository. If there are none,
             the repository is not encrypted.
         :param effort: the cost of hashing a passphrase.
+        :param large: see `RepositoryConfig.large`.
         :raises RepositoryExistsError: the store already holds a repository, or the packs of one that lost its
             config.
         """
@@ -120,7 +132,7 @@ class Repository:
                 )
         backend.check_writable()
         conditional = supports_conditional_writes(backend)
-        config = new_config(chunker, conditional_writes=conditional, encrypt=bool(keys))
+        config = new_config(chunker, conditional_writes=conditional, encrypt=bool(keys), large=large)
         if config.master is not None:
             keyring = Keyring(backend, config.repository_id)
             for secret in keys:  # before the config: with it the repository exists
@@ -129,7 +141,10 @@ class Repository:
         if not backend.put_if_absent(layout.CONFIG, data):
             raise RepositoryExistsError(store=backend.location, what="it was created a moment ago")
         backend.put(layout.SPARE + layout.CONFIG, data)
-        return cls(backend, config)
+        repository = cls(backend, config)
+        if large:
+            repository.put_fence()
+        return repository
 
     @classmethod
     def open(cls, where: str | Path | Backend, keys: Sequence[Secret] = ()) -> Repository:
@@ -231,16 +246,19 @@ class Repository:
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
         """List all snapshots, or those of one job, sorted by job and id."""
+        return sorted(self._list_commits(job))
+
+    def _list_commits(self, job: str | None) -> dict[SnapshotRef, StoredObject]:
         prefix = layout.SNAPSHOTS
         if job is not None:
             check_identity("job id", job)
             prefix += f"{job}/"
-        refs = []
+        commits = {}
         for found in self.backend.list(prefix):
             parts = found.name.split("/")
             if len(parts) == 3 and is_snapshot_id(parts[2]):
-                refs.append(SnapshotRef(job=parts[1], snapshot=parts[2]))
-        return sorted(refs)
+                commits[SnapshotRef(job=parts[1], snapshot=parts[2])] = found
+        return commits
 
     def history(self, job: str) -> list[SnapshotRef]:
         """List the snapshots under a job id, including damaged ones, in the order of their takes, regardless
@@ -407,26 +425,82 @@ class Repository:
 
     # --- index ------------------------------------------------------------------------------
 
-    def read_index(self, digest: str) -> list[IndexedPack]:
+    def in_folders(self, folders: Collection[str] | None) -> Repository:
+        """Return a view of a large repository that lists only the packs and index objects of some folders.
+        Without `folders`, or if the repository is not large, return the repository itself.
+        """
+        if folders is None or not self.config.large:
+            return self
+        view = copy.copy(self)
+        view.folders = frozenset(folders)
+        return view
+
+    def lists_pack(self, digest: str) -> bool:
+        """Return whether the pack with this digest belongs to one of `folders`."""
+        return self.folders is None or layout.folder_of_pack(digest) in self.folders
+
+    def list_objects(self, prefix: str) -> Iterator[StoredObject]:
+        """List the packs or the index objects of `folders`.
+
+        :param prefix: `layout.PACKS` or `layout.INDEXES`.
+        """
+        for folder in [""] if self.folders is None else sorted(self.folders):
+            yield from self.backend.list(layout.in_folder(prefix, folder))
+
+    def put_index(self, packs: Sequence[IndexedPack], *, unique: bool = False) -> list[str]:
+        """Index these packs, and return the keys of the new index objects: one, or in a large repository one
+        for each of the packs' folders.
+
+        :param unique: as for `encode_index`.
+        """
+        by_folder: dict[str, list[IndexedPack]] = {}
+        for pack in packs:
+            folder = layout.folder_of_pack(pack.digest) if self.config.large else ""
+            by_folder.setdefault(folder, []).append(pack)
+        keys = []
+        for folder, own in by_folder.items():
+            data = encode_index(own, self.cipher, unique=unique)
+            keys.append(layout.in_folder("", folder) + layout.content_digest(data))
+            self.backend.put(layout.index_name(keys[-1]), data)
+        return keys
+
+    def put_fence(self) -> None:
+        """Store the index object that keeps older releases from pruning a large repository. Their prune may
+        keep a chunk's only copy in a folder that its tree does not name, where ours would delete the copy.
+        """
+        data = encode_fence(self.cipher)
+        self.backend.put(layout.index_name(layout.content_digest(data)), data)
+
+    def index_keys(self, digests: Collection[str], folders: Collection[str] | None) -> list[str]:
+        """Return the keys of index objects that a commit names. Some may have been merged since.
+
+        :param folders: those of the commit's trees.
+        """
+        if not self.config.large:
+            return list(digests)
+        return [key for key in self.in_folders(folders).list_indexes() if layout.digest_of(key) in digests]
+
+    def read_index(self, key: str) -> list[IndexedPack]:
         """Read and verify one index object, which lists the chunks of some packs."""
-        return self.read_pack_list(layout.index_name(digest))
+        return self.read_pack_list(layout.index_name(key))
 
     def read_pack_list(self, name: str) -> list[IndexedPack]:
         """Read and verify an object in the format of an index: an index, a tree's locations, or a hint."""
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.cipher)
 
-    def list_indexes(self) -> Sequence[str]:
-        """Return the digests (content hashes, used as names) of all index objects, which say in which pack
-        each chunk is.
-        """
-        digests = (layout.digest_of(found.name) for found in self.backend.list(layout.INDEXES))
-        return [digest for digest in digests if digest is not None]
+    def list_indexes(self) -> dict[str, int]:
+        """Return the size in bytes of each index object, by its key (`layout.index_name`)."""
+        return {
+            found.name.removeprefix(layout.INDEXES): found.size
+            for found in self.list_objects(layout.INDEXES)
+            if layout.digest_of(found.name) is not None
+        }
 
     def list_packs(self) -> dict[str, int]:
         """Return the size in bytes of every pack, by digest."""
         packs = {}
-        for found in self.backend.list(layout.PACKS):
+        for found in self.list_objects(layout.PACKS):
             digest = layout.digest_of(found.name)
             if digest is not None and found.name == layout.pack_name(digest):
                 packs[digest] = found.size
@@ -458,7 +532,7 @@ class Repository:
         # In this order: a prune deletes packs before their entry, so one that was marked is either
         # in an entry or not listed any more.
         if trash is None:
-            trash = read_trash(self.backend, self.cipher)
+            trash = read_trash(self.backend, self.cipher, folders=self.folders)
         # Listed after the indexes were read: a pack is durable before an index names it.
         sizes = self.list_packs()
         marked = marked_among(trash, packs.keys())
@@ -469,7 +543,7 @@ class Repository:
             # No index object that others can read names them, and perhaps none ever will.
             marked = {*marked, *unindexed}
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
-        complete = sizes.keys() <= packs.keys()
+        complete = self.folders is None and sizes.keys() <= packs.keys()
         return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
 
     def read_indexes(
@@ -487,25 +561,25 @@ class Repository:
         self,
         on_damage: OnDamage,
         select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
-        batch_bytes: float = _INDEX_BATCH,
+        batch_bytes: float = INDEX_BATCH,
     ) -> Iterator[list[IndexedPack]]:
         """Yield the packs of all index objects: of one at a time, or of several that together have at most
         `batch_bytes`. A pack may be in several objects. Prunes and takes may replace index objects meanwhile,
         so the listing is repeated until none was missed.
         """
 
-        def read(digest: str) -> list[IndexedPack] | IntegrityError:
+        def read(key: str) -> list[IndexedPack] | IntegrityError:
             try:
-                return select(self.read_index(digest))
+                return select(self.read_index(key))
             except IntegrityError as error:
                 return error
 
-        def read_all(digests: Sequence[str]) -> list[list[IndexedPack] | IntegrityError]:
-            if len(digests) == 1:
-                return [read(digests[0])]
+        def read_all(keys: Sequence[str]) -> list[list[IndexedPack] | IntegrityError]:
+            if len(keys) == 1:
+                return [read(keys[0])]
             pool = ThreadPoolExecutor(REQUEST_THREADS)
             try:
-                return list(pool.map(read, digests))
+                return list(pool.map(read, keys))
             finally:
                 pool.shutdown(cancel_futures=True)
 
@@ -513,9 +587,9 @@ class Repository:
         for turn in range(_LISTING_TRIES + 1):
             # At least twice: a listing that runs during a replacement may miss both the old and the new.
             again = turn == 0
-            for digests in self._index_batches(done, batch_bytes):
+            for keys in self._index_batches(done, batch_bytes):
                 packs: list[IndexedPack] = []
-                for digest, found in zip(digests, read_all(digests), strict=True):
+                for key, found in zip(keys, read_all(keys), strict=True):
                     if isinstance(found, ObjectMissingError) and turn < _LISTING_TRIES:
                         again = True
                         continue
@@ -523,22 +597,22 @@ class Repository:
                         on_damage(found)
                     else:
                         packs += found
-                    done.add(digest)
+                    done.add(key)
                 yield packs
             if not again:
                 break
 
     def _index_batches(self, done: Set[str], batch_bytes: float) -> list[list[str]]:
-        """List the index objects that are not `done`, and return their digests in batches of limited size."""
+        """List the index objects that are not `done`, and return their keys in batches of limited size."""
         batches: list[list[str]] = []
         filled = 0
-        for found in self.backend.list(layout.INDEXES):
-            if (digest := layout.digest_of(found.name)) is not None and digest not in done:
-                filled += found.size
+        for key, size in self.list_indexes().items():
+            if key not in done:
+                filled += size
                 if not batches or filled > batch_bytes:
                     batches.append([])
-                    filled = found.size
-                batches[-1].append(digest)
+                    filled = size
+                batches[-1].append(key)
         return batches
 
     def read_footers(self, sizes: Mapping[str, int]) -> tuple[list[IndexedPack], list[IntegrityError]]:

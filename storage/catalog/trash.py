@@ -7,6 +7,10 @@ check again (`write/safe_commit.py`).
 
 An entry is `trash/<32 hex digits>`: a checksummed JSON object with grace period, packs and manifests.
 Some entries instead name *retired* packs, which are not deleted, but which takes should not reuse.
+
+In a large repository an entry names either the packs of one folder, and is below `trash/<folder>/`, or
+manifests, and is below `trash/manifests/`. So a take reads only the entries of its own packs' folders. Older
+releases write their entries directly below `trash/`, and everybody reads those.
 """
 
 from __future__ import annotations
@@ -14,13 +18,13 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
@@ -46,6 +50,8 @@ FEW_NAMES = 32
 """The most objects that a trash entry (a stored list of objects to delete later) names when the store is
 nearly full. The entry then stays below 4 KiB.
 """
+MANIFEST_FOLDER = "manifests"
+"""The folder of a large repository's trash in which manifests are marked."""
 
 SHORTEST_GRACE = timedelta(hours=1)
 """The shortest time that a prune may wait between marking an object for deletion and deleting it, unless
@@ -147,17 +153,32 @@ class TrashEntry:
         return self.marked + self.grace
 
 
-def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str] = ()) -> list[TrashEntry]:
+def read_trash(
+    backend: Backend,
+    cipher: RepositoryCipher,
+    known: Collection[str] = (),
+    *,
+    folders: Collection[str] | None = None,
+) -> list[TrashEntry]:
     """Read all trash entries (the lists of objects that prunes have marked for deletion), except those whose
     names are in `known`.
 
     An unreadable entry is returned with its error in the field `damage`, not raised, because it must not
     block takes or restores. Such an entry causes no deletion, since no prune can read it either.
+
+    :param folders: read only the entries in these folders, and those in no folder.
     """
+    listed = [found for found in backend.list(layout.TRASH) if found.name not in known]
+    if folders is not None:
+        listed = [found for found in listed if layout.folder_in(found.name) in ("", *folders)]
+    return _read_entries(backend, cipher, listed)
+
+
+def _read_entries(
+    backend: Backend, cipher: RepositoryCipher, listed: Iterable[StoredObject]
+) -> list[TrashEntry]:
     entries = []
-    for found in backend.list(layout.TRASH):
-        if found.name in known:
-            continue
+    for found in listed:
         with suppress(ObjectMissingError):  # a prune has just finished it
             try:
                 data = layout.read_whole(backend, found.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError)
@@ -167,6 +188,52 @@ def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str
             except IntegrityError as error:
                 entries.append(TrashEntry(found.name, found.modified, math.inf, damage=error))
     return entries
+
+
+class MarkedPacks:
+    """The digests of the packs that were marked for deletion when this object was made. A folder's entries
+    are read when the first of its packs is asked for. Thread-safe.
+
+    A prune deletes packs before their entry. So ask here first, and then whether the pack exists.
+
+    :param counts: chooses the entries that count. If such an entry is unreadable, it may name any pack of
+        its folder, and all these count as marked.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        cipher: RepositoryCipher,
+        counts: Callable[[TrashEntry], bool] = lambda _: True,
+    ) -> None:
+        self._backend = backend
+        self._cipher = cipher
+        self._counts = counts
+        self._listed: dict[str, list[StoredObject]] = {}
+        for found in backend.list(layout.TRASH):
+            self._listed.setdefault(layout.folder_in(found.name), []).append(found)
+        self._read: dict[str, list[TrashEntry]] = {}
+        self._entries_in("")
+
+    def __contains__(self, digest: object) -> bool:
+        return any(entry.damage or digest in entry.packs for entry in self._entries_about(str(digest)))
+
+    def is_retired(self, digest: str) -> bool:
+        return any(digest in entry.retired for entry in self._entries_about(digest))
+
+    def has_manifest(self, digest: str) -> bool:
+        """Return whether a readable entry marks this manifest for deletion."""
+        entries = [*self._entries_in(""), *self._entries_in(MANIFEST_FOLDER)]
+        return any(digest in entry.manifests for entry in entries)
+
+    def _entries_about(self, pack: str) -> list[TrashEntry]:
+        return [*self._entries_in(""), *self._entries_in(layout.folder_of_pack(pack))]
+
+    def _entries_in(self, folder: str) -> list[TrashEntry]:
+        if folder not in self._read:
+            entries = _read_entries(self._backend, self._cipher, self._listed.get(folder, ()))
+            self._read[folder] = list(filter(self._counts, entries))
+        return self._read[folder]
 
 
 def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Collection[str]:
@@ -189,38 +256,71 @@ def retired_packs(entries: Iterable[TrashEntry]) -> frozenset[str]:
     return frozenset[str]().union(*(entry.retired for entry in entries))
 
 
-def retire(backend: Backend, cipher: RepositoryCipher, grace: timedelta, packs: Sequence[str]) -> None:
+def retire(
+    backend: Backend, cipher: RepositoryCipher, grace: timedelta, packs: Sequence[str], *, large: bool = False
+) -> None:
     """Advise takes not to reuse these packs, so that they can go with the snapshots that need them now.
 
     :param grace: after this time a prune of an older release, which sees an empty entry, deletes it.
+    :param large: whether the repository is large, and so has its entries in folders.
     """
-    for at in range(0, len(packs), MAX_NAMES):
-        _write_entry(backend, cipher, grace, packs=[], manifests=[], retired=list(packs[at : at + MAX_NAMES]))
+    for folder, names in _by_folder(packs, (), large=large).items():
+        for at in range(0, len(names), MAX_NAMES):
+            retired = [digest for _, digest in names[at : at + MAX_NAMES]]
+            _write_entry(backend, cipher, grace, folder, [], retired=retired)
 
 
-def _write_entry(backend: Backend, cipher: RepositoryCipher, grace: timedelta, **lists: list[str]) -> str:
+_Name = tuple[str, str]
+"""An object to mark: the list of an entry that it belongs into (`packs` or `manifests`), and its digest."""
+
+
+def _by_folder(packs: Sequence[str], manifests: Sequence[str], *, large: bool) -> dict[str, list[_Name]]:
+    """Sort packs and manifests by the folder of the trash in which they are marked."""
+    folders: dict[str, list[_Name]] = {}
+    for digest in packs:
+        folders.setdefault(layout.folder_of_pack(digest) if large else "", []).append(("packs", digest))
+    for digest in manifests:
+        folders.setdefault(MANIFEST_FOLDER if large else "", []).append(("manifests", digest))
+    return folders
+
+
+def _write_entry(
+    backend: Backend,
+    cipher: RepositoryCipher,
+    grace: timedelta,
+    folder: str,
+    names: Sequence[_Name],
+    **other_lists: list[str],
+) -> str:
     head = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
         "grace_ms": int(grace.total_seconds() * 1000),
     }
-    name = f"{layout.TRASH}{secrets.token_hex(16)}"
-    backend.put(name, cipher.encrypt(encode_with_checksum(head | lists), name))
+    lists = {key: [digest for kind, digest in names if kind == key] for key in ("packs", "manifests")}
+    name = layout.in_folder(layout.TRASH, folder) + secrets.token_hex(16)
+    backend.put(name, cipher.encrypt(encode_with_checksum(head | lists | other_lists), name))
     return name
 
 
 def mark_for_immediate_deletion(
-    backend: Backend, cipher: RepositoryCipher, packs: Sequence[str], manifests: Sequence[str]
+    backend: Backend,
+    cipher: RepositoryCipher,
+    packs: Sequence[str],
+    manifests: Sequence[str],
+    *,
+    large: bool = False,
 ) -> list[str]:
     """Mark objects without a grace period, for a caller that deletes them itself. Return the names of the
     trash entries. If that caller dies, a prune deletes the objects after its own grace period.
+
+    :param large: as for `retire`.
     """
-    names = []
-    for at in range(0, max(len(packs), len(manifests)), MAX_NAMES // 2):
-        part = slice(at, at + MAX_NAMES // 2)
-        lists = {"packs": list(packs[part]), "manifests": list(manifests[part])}
-        names.append(_write_entry(backend, cipher, timedelta(), **lists))
-    return names
+    return [
+        _write_entry(backend, cipher, timedelta(), folder, names[at : at + MAX_NAMES])
+        for folder, names in _by_folder(packs, manifests, large=large).items()
+        for at in range(0, len(names), MAX_NAMES)
+    ]
 
 
 def mark_for_deletion(
@@ -229,27 +329,27 @@ def mark_for_deletion(
     grace: timedelta,
     packs: Sequence[str],
     manifests: Sequence[str],
+    *,
+    large: bool = False,
 ) -> int:
     """Mark these packs and then these manifests for deletion by a later prune, by writing lists of them
     (trash entries) to the store. Return how many objects were marked.
 
     If the store is nearly full, only a few are marked; deleting those makes room for more.
 
+    :param large: as for `retire`.
     :raises StoreFullError: not even a short list fits.
     """
-    names = [("packs", digest) for digest in packs] + [("manifests", digest) for digest in manifests]
-
-    def write(part: Sequence[tuple[str, str]]) -> None:
-        lists = {key: [digest for kind, digest in part if kind == key] for key in ("packs", "manifests")}
-        _write_entry(backend, cipher, grace, **lists)
-
-    for at in range(0, len(names), MAX_NAMES):
-        try:
-            write(names[at : at + MAX_NAMES])
-        except StoreFullError:
-            write(names[at : at + FEW_NAMES])
-            return at + FEW_NAMES
-    return len(names)
+    done = 0
+    for folder, names in _by_folder(packs, manifests, large=large).items():
+        for at in range(0, len(names), MAX_NAMES):
+            try:
+                _write_entry(backend, cipher, grace, folder, names[at : at + MAX_NAMES])
+            except StoreFullError:
+                _write_entry(backend, cipher, grace, folder, names[at : at + FEW_NAMES])
+                return done + at + FEW_NAMES
+        done += len(names)
+    return done
 
 
 def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:

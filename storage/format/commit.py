@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from cw_snapshot.storage.backends.layout import commit_name, is_digest
+from cw_snapshot.storage.backends.layout import FOLDERS, commit_name, is_digest
 from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
@@ -60,14 +60,17 @@ class NodeManifest:
     size: int
     """The size of the manifest object in bytes."""
     locations: str | None = None
-    """See `ManifestRef`, also for the next two fields."""
+    """See `ManifestRef`, also for the next three fields."""
     metadata: str | None = None
     peers: tuple[str, ...] = ()
+    folders: frozenset[str] | None = None
 
     @property
     def ref(self) -> ManifestRef:
         """What a `TreeReader` needs to load this node's manifest and to find its chunks."""
-        return ManifestRef(self.digest, self.size, None, self.locations, self.metadata, self.peers)
+        return ManifestRef(
+            self.digest, self.size, None, self.locations, self.metadata, self.peers, self.folders
+        )
 
 
 def node_manifests(
@@ -78,13 +81,27 @@ def node_manifests(
     :param groups: the numbers of the trees that shared a `ChunkBroker`, and so store chunks for each other.
     """
     peers: dict[int, tuple[str, ...]] = {}
+    folders = {tree: ref.folders for tree, ref in enumerate(refs)}
     for group in groups:
         if len(group) > 1:
             peers |= dict.fromkeys(group, tuple(filter(None, (refs[tree].locations for tree in group))))
+            folders |= dict.fromkeys(group, folders_of(refs[tree] for tree in group))
     return tuple(
-        NodeManifest(node, ref.digest, ref.size, ref.locations, ref.metadata, peers.get(tree, ()))
+        NodeManifest(
+            node, ref.digest, ref.size, ref.locations, ref.metadata, peers.get(tree, ()), folders[tree]
+        )
         for tree, (node, ref) in enumerate(zip(nodes, refs, strict=True))
     )
+
+
+def folders_of(trees: Iterable[NodeManifest | ManifestRef]) -> frozenset[str] | None:
+    """Return the folders that any of these trees relies on, or None if a tree may rely on any folder."""
+    folders: set[str] = set()
+    for tree in trees:
+        if tree.folders is None:
+            return None
+        folders |= tree.folders
+    return frozenset(folders)
 
 
 @dataclass(frozen=True)
@@ -185,7 +202,8 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
 
 
 def _encode_node(entry: NodeManifest, group: int | None) -> dict[str, Any]:
-    optional = {"locations": entry.locations, "metadata": entry.metadata, "group": group}
+    folders = None if entry.folders is None else sorted(entry.folders)
+    optional = {"locations": entry.locations, "metadata": entry.metadata, "group": group, "folders": folders}
     present = {key: value for key, value in optional.items() if value is not None}
     return {"node": entry.node, "manifest": entry.digest, "size": entry.size, **present}
 
@@ -255,7 +273,17 @@ def _parse_node(fields: JsonFields, groups: Sequence[tuple[str, ...]]) -> NodeMa
         locations=None if locations is None else _digest(locations),
         metadata=None if metadata is None else _digest(metadata),
         peers=() if group is None else groups[group],
+        folders=_parse_folders(fields),
     )
+
+
+def _parse_folders(fields: JsonFields) -> frozenset[str] | None:
+    if not fields.has("folders"):
+        return None
+    folders = fields.sequence("folders")
+    if not all(folder in FOLDERS for folder in folders):
+        raise ValueError("a node names an invalid folder")
+    return frozenset(folders)
 
 
 def _snapshot_id(value: Any) -> str:

@@ -55,10 +55,16 @@ class RepositoryConfig:
     """
     master: bytes | None = field(default=None, repr=False)
     """The master key of an encrypted repository, else None. It is never stored in the config object."""
+    large: bool = False
+    """Whether each tree keeps its packs in a few folders, so that each folder can be pruned by itself."""
 
 
 def new_config(
-    chunker: ChunkerParams | None = None, *, conditional_writes: bool, encrypt: bool = False
+    chunker: ChunkerParams | None = None,
+    *,
+    conditional_writes: bool,
+    encrypt: bool = False,
+    large: bool = False,
 ) -> RepositoryConfig:
     """Return the config of a new repository, with a random id, random keys and, unless `chunker` is given, a
     random seed for the hash that decides where chunks end.
@@ -69,6 +75,7 @@ def new_config(
         key=secrets.token_bytes(KEY_SIZE),
         conditional_writes=conditional_writes,
         master=secrets.token_bytes(KEY_SIZE) if encrypt else None,
+        large=large,
     )
 
 
@@ -86,6 +93,8 @@ def encode_config(config: RepositoryConfig) -> bytes:
     }
     if config.chunker.large_average is not None:
         inside["chunker"]["large_average"] = config.chunker.large_average
+    if config.large:
+        inside["large"] = True
     if config.master is None:
         return encode_with_checksum({**outside, "version": VERSION, **inside})
     encrypted = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
@@ -146,6 +155,7 @@ def _parse_config(
         key=hashing.hex("key", KEY_SIZE),
         conditional_writes=fields.fields("capabilities").flag("conditional_writes"),
         master=master,
+        large=fields.has("large") and fields.flag("large"),
     )
 
 

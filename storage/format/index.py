@@ -41,6 +41,10 @@ from cw_snapshot.storage.pages import Bytes
 
 VERSION = 1
 ENCRYPTED_VERSION = 2
+FENCE_VERSION = 256
+"""The version of a large repository's *fence*: an index object without packs. Older releases don't know this
+version, so they refuse to prune the repository, and to delete the object in a repair.
+"""
 MAX_INDEX_SIZE = 4 << 30
 """Largest index object that a reader accepts, in bytes: 75 million chunks."""
 
@@ -103,6 +107,13 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
     return cipher.encrypt(data, _KIND)
 
 
+def encode_fence(cipher: RepositoryCipher) -> Bytes:
+    """Return the bytes of the index object that keeps older releases from pruning a large repository."""
+    return cipher.encrypt(
+        _HEADER.pack(_MAGIC, FENCE_VERSION, 0, 0, bytes.fromhex(cipher.repository_id)), _KIND
+    )
+
+
 def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[IndexedPack]:
     """Parse the index object `name` into its packs. Their lists of chunks are views of `data`, or of what it
     was decrypted to.
@@ -120,7 +131,7 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
     if magic != _MAGIC:
         raise IndexDamagedError(name=name, what="it does not begin like an index")
     supported, record = _version_and_record(cipher)
-    if version != supported:
+    if version != supported and (version, pack_count) != (FENCE_VERSION, 0):
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
     if owner.hex() != cipher.repository_id:
         raise ForeignObjectError(name=name, found=owner.hex(), expected=cipher.repository_id)

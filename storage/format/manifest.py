@@ -130,6 +130,10 @@ class ManifestRef:
     """The digests of the locations of all trees in this tree's group, one of which lists each chunk that
     another tree stored for it. Only a commit knows them.
     """
+    folders: frozenset[str] | None = None
+    """In a large repository, the folders of all packs that the tree relies on; None if those are unknown. A
+    writer knows only its own tree's packs, and a commit adds those of the tree's group.
+    """
 
     @property
     def shortcuts(self) -> list[str]:

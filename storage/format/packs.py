@@ -51,6 +51,8 @@ _MAGIC = b"CWSNPACK"
 _END_MAGIC = b"CWSNPEND"
 _HEADER = struct.Struct("<8sII")
 _TRAILER = struct.Struct("<QII32s8s")
+_TRAILER_END = struct.Struct("<I32s8s")
+"""The trailer from its reserved word on."""
 
 HEADER_SIZE = _HEADER.size
 """Size of a pack's header in bytes, not counting the encryption salt that follows it in an encrypted pack."""
@@ -222,22 +224,34 @@ class PackBuilder:
         self._buffer[HEADER_SIZE : HEADER_SIZE + len(cipher.salt)] = cipher.salt
         self._cipher = cipher
 
-    def finish(self) -> tuple[str, memoryview]:
+    def finish(self, folder: str = "") -> tuple[str, memoryview]:
         """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the
         pack's digest, the hash that names it, and a view of the whole pack. Call it once, after all chunks
         are copied in.
 
         The digest leaves out the chunks' data. It need not cover that: the footer has each chunk's hash,
         which is checked whenever the chunk is read.
+
+        :param folder: two digits with which the digest is to begin. The trailer's reserved word is counted up
+            until it does, which takes 256 short hashes on average. So the name stays a true hash.
         """
         end = self._fill + len(self._footer) + self._cipher.overhead
         footer = self._buffer[self._fill : end]
         self._cipher.encrypt(self._footer, self._fill, footer)
         count = len(self._footer) // ENTRY_SIZE
-        _TRAILER.pack_into(self._buffer, end, self._fill, count, 0, blake3(footer).digest(), _END_MAGIC)
+        checksum = blake3(footer).digest()
+        _TRAILER.pack_into(self._buffer, end, self._fill, count, 0, checksum, _END_MAGIC)
         pack = self._buffer[: end + TRAILER_SIZE]
         head = pack[: HEADER_SIZE + len(self._cipher.salt)]
-        return blake3(head).update(pack[self._fill :]).hexdigest(), pack
+        fixed = blake3(head).update(pack[self._fill : -_TRAILER_END.size])
+        reserved = 0
+        while True:
+            ending = _TRAILER_END.pack(reserved, checksum, _END_MAGIC)
+            digest = fixed.copy().update(ending).hexdigest()
+            if digest.startswith(folder):
+                pack[-_TRAILER_END.size :] = ending
+                return digest, pack
+            reserved += 1
 
 
 def read_footer(

@@ -40,7 +40,7 @@ from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, TooManyManifestsError
-from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.format.commit import NodeManifest, folders_of
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.read.reader import load_manifest
 
@@ -72,11 +72,13 @@ def free_at_once(
     packs = _chunks_by_pack(repository, expired)
     packs = search.unneeded(packs, others)
     manifests = [node.digest for node in expired]
-    entries = trash.mark_for_immediate_deletion(backend, repository.cipher, sorted(packs), manifests)
+    entries = trash.mark_for_immediate_deletion(
+        backend, repository.cipher, sorted(packs), manifests, large=repository.config.large
+    )
     unneeded = _delete_packs(repository, search, packs)
     _delete(repository, map(layout.manifest_name, manifests))
     _delete(repository, (name for node in expired for name in node.ref.shortcuts))
-    _delete_indexes(repository, indexes, unneeded)
+    _delete_indexes(repository, repository.index_keys(set(indexes), folders_of(expired)), unneeded)
     # A mark is never taken back. A prune copies what a late writer needs out of a marked pack.
     if len(unneeded) == len(packs):
         _delete(repository, entries)
@@ -172,10 +174,10 @@ def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[
 def _delete_indexes(repository: Repository, indexes: Iterable[str], gone: set[str]) -> None:
     """Delete the index objects that have only deleted packs. A prune rewrites the others."""
 
-    def delete_if_empty(digest: str) -> None:
+    def delete_if_empty(key: str) -> None:
         with suppress(IntegrityError):  # a prune has merged it
-            if all(pack.digest in gone for pack in repository.read_index(digest)):
-                repository.backend.delete(layout.index_name(digest))
+            if all(pack.digest in gone for pack in repository.read_index(key)):
+                repository.backend.delete(layout.index_name(key))
 
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         list(pool.map(delete_if_empty, indexes))

@@ -21,7 +21,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.trash import may_delete
 from cw_snapshot.storage.errors import ObjectMissingError, StoreNotPermittedError
-from cw_snapshot.storage.format.index import IndexedPack, encode_index
+from cw_snapshot.storage.format.index import IndexedPack
 
 SMALL_INDEX_SIZE = 4 << 20
 """The size in bytes below which a prune may merge an object of the chunk index with others."""
@@ -44,34 +44,31 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
     :param gone: digests of packs that no longer exist and that nothing needs.
     """
-    small = sum(found.size < SMALL_INDEX_SIZE for found in repository.backend.list(layout.INDEXES))
+    small = sum(size < SMALL_INDEX_SIZE for size in repository.list_indexes().values())
     if (small <= MAX_SMALL_INDEXES and not gone) or not may_delete(repository.backend):
         return MergeResult()
     content: dict[str, list[str]] = {}
-    sizes: dict[str, int] = {}
-    for found in repository.backend.list(layout.INDEXES):
-        digest = layout.digest_of(found.name)
-        if digest is not None:
-            with suppress(ObjectMissingError):  # another prune was faster
-                content[digest] = [pack.digest for pack in repository.read_index(digest)]
-                sizes[digest] = found.size
+    sizes = repository.list_indexes()
+    for key in sizes:
+        with suppress(ObjectMissingError):  # another prune was faster
+            content[key] = [pack.digest for pack in repository.read_index(key)]
     times = Counter(pack for packs in content.values() for pack in packs)
     rewritten = [
-        digest
-        for digest, packs in content.items()
-        if (small > MAX_SMALL_INDEXES and sizes[digest] < SMALL_INDEX_SIZE)
+        key
+        for key, packs in content.items()
+        if (small > MAX_SMALL_INDEXES and sizes[key] < SMALL_INDEX_SIZE)
         or any(pack in gone or times[pack] > 1 for pack in packs)
     ]
     written = _write(repository, [d for d in rewritten if not all(pack in gone for pack in content[d])], gone)
     removed = 0
-    for digest in rewritten:  # only now: what replaces them is durable
+    for key in rewritten:  # only now: what replaces them is durable
         with suppress(StoreNotPermittedError):  # it is retained, and harmless
-            repository.backend.delete(layout.index_name(digest))
+            repository.backend.delete(layout.index_name(key))
             removed += 1
     return MergeResult(written, removed)
 
 
-def _write(repository: Repository, digests: list[str], gone: Collection[str]) -> int:
+def _write(repository: Repository, keys: list[str], gone: Collection[str]) -> int:
     """Copy these objects of the chunk index into new ones that name each pack once, and return how many were
     written.
     """
@@ -81,16 +78,13 @@ def _write(repository: Repository, digests: list[str], gone: Collection[str]) ->
 
     def flush() -> None:
         nonlocal written
-        if packs:
-            data = encode_index(packs, repository.cipher, unique=True)
-            repository.backend.put(layout.index_name(layout.content_digest(data)), data)
-            written += 1
-            packs.clear()
+        written += len(repository.put_index(packs, unique=True))
+        packs.clear()
 
-    for digest in digests:
+    for key in keys:
         found: list[IndexedPack] = []
         with suppress(ObjectMissingError):  # another prune was faster
-            found = repository.read_index(digest)
+            found = repository.read_index(key)
         for pack in found:
             if pack.digest not in seen:
                 seen.add(pack.digest)

@@ -13,15 +13,16 @@ from dataclasses import dataclass
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, UnsupportedFormatError
-from cw_snapshot.storage.format.index import encode_index
 
 
 @dataclass(frozen=True)
 class RebuildResult:
     index: str | None
-    """Digest of the new index object, or None if none was needed."""
+    """Digest of the new index object, or None if none was needed. A large repository may get one for each
+    folder; this is then the first.
+    """
     packs: int
-    """The number of packs in the new index object."""
+    """The number of packs that were indexed anew."""
     removed: tuple[str, ...]
     """Digests of index objects and locations that were damaged and are deleted now."""
     problems: tuple[IntegrityError, ...]
@@ -40,26 +41,25 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     """
     indexed: dict[str, int] = {}
     damaged = []
-    for digest in repository.list_indexes():
+    for key in repository.list_indexes():
         try:
-            indexed.update((pack.digest, pack.size) for pack in repository.read_index(digest))
+            indexed.update((pack.digest, pack.size) for pack in repository.read_index(key))
         except UnsupportedFormatError:
             raise
         except IntegrityError:
-            damaged.append(digest)
+            damaged.append(key)
 
     packs = repository.list_packs().items()
     unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
     found, problems = repository.read_footers(unindexed)
-    index = None
-    if found:
-        data = encode_index(found, repository.cipher)
-        index = layout.content_digest(data)
-        repository.backend.put(layout.index_name(index), data)
+    written = repository.put_index(found)
+    index = layout.digest_of(written[0]) if written else None
     # The same packs give the same object: a damaged one may just have been replaced by an intact one.
-    removed = tuple(digest for digest in damaged if digest != index)
-    for digest in removed:  # only now: the new one is durable
-        repository.backend.delete(layout.index_name(digest))
+    removed = tuple(key for key in damaged if key not in written)
+    for key in removed:  # only now: the new one is durable
+        repository.backend.delete(layout.index_name(key))
+    if repository.config.large and any("/" not in key for key in removed):  # the fence may have been damaged
+        repository.put_fence()
     for stored in list(repository.backend.list(layout.LOCATIONS)):
         try:
             repository.read_pack_list(stored.name)

@@ -14,7 +14,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.compressor import Compressor, raw_frames
-from cw_snapshot.storage.format.index import IndexedPack, encode_index
+from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import pack_capacity
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, table_of
 from cw_snapshot.storage.maintenance.index_pass import index_for_reading
@@ -73,6 +73,8 @@ def repack(
         target=sizes.pack_target,
         max_entries=sizes.pack_entries,
         uploaders=sizes.uploaders,
+        # A large repository's prune works on one folder, in which the chunks must stay.
+        folder=layout.folder_of_pack(packs[0].digest) if repository.config.large else "",
     )
     copied: list[str] = []
     problems: list[IntegrityError] = []
@@ -103,7 +105,5 @@ def repack(
     finally:
         monitor.fail(RuntimeError("the copying is over"), reported=True)  # ends the uploaders if they run
         lanes.join()
-    if made:
-        data = encode_index(made, repository.cipher)
-        repository.backend.put(layout.index_name(layout.content_digest(data)), data)
+    repository.put_index(made)
     return RepackResult(frozenset(copied), sum(pack.size for pack in made), tuple(problems))

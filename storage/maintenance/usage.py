@@ -7,6 +7,9 @@ trees in one pass; a live pack is preferred there to one that is marked for dele
 Memory is that of one group's locations, or of `SEARCH_CHUNKS` chunks, whatever the size of the repository.
 
 Successive versions of weights name the same manifests. Such a tree is read once, after all commits.
+
+In the view of one folder (`Repository.in_folders`), a tree needs a copy of each of its chunks that the folder
+has, whatever other folders have. So no folder's prune relies on what another folder keeps.
 """
 
 from __future__ import annotations
@@ -223,6 +226,7 @@ class _Scan:
         except IntegrityError as error:
             self._on_damage(error)
             return []
+        packs = [pack for pack in packs if self._repository.lists_pack(pack.digest)]
         health = self._packs.health(packs)
         return [pack for pack, state in zip(packs, health, strict=True) if state is PackHealth.LIVE]
 
@@ -311,7 +315,10 @@ class _IndexSearch:
     def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
         """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
         rows = self._wanted.find(manifest.chunks[missing])
+        may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
         for holder, at in _by_value(self._holder[rows]):
+            if may_be_elsewhere and (holder < 0 or self._found[holder][1] is PackHealth.LOST):
+                continue
             if holder < 0:
                 if self._nowhere is None:
                     self._nowhere = not self._pass.unseen()

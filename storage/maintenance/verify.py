@@ -36,7 +36,7 @@ from cw_snapshot.storage.errors import (
     UnsupportedFormatError,
 )
 from cw_snapshot.storage.format.chunk_ids import id_hex
-from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef, folders_of
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import read_footer
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, EntryMask, table_of
@@ -137,7 +137,7 @@ def verify_snapshot(
     commit = run.attempt(lambda: repository.read_commit(ref))
     if commit is not None:
         run.check_indexes(commit)
-        entries = trash.read_trash(repository.backend, repository.cipher)
+        entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
         packs = StoredPacks(repository, trash.named_packs(entries))
         scan_usage([ref], packs, lambda _, tree: run.check_tree(tree), threads=1, on_damage=run.report)
         if run.manifests < len(commit.nodes):
@@ -227,9 +227,9 @@ class Verification:
 
     def check_indexes(self, commit: Commit) -> None:
         """Check the index objects that were written for a snapshot, unless a prune has merged them."""
-        for digest in commit.indexes:
+        for key in self._repository.index_keys(dict.fromkeys(commit.indexes), folders_of(commit.nodes)):
             try:
-                self._repository.read_index(digest)
+                self._repository.read_index(key)
             except ObjectMissingError:
                 continue
             except IntegrityError as problem:

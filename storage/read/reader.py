@@ -316,11 +316,16 @@ class TreeReader:
         repository = self._repository
         # By this machine's clock, because to read the store's a reader would have to write.
         soon = time.time() + trash.SHORTEST_GRACE.total_seconds()
-        entries = trash.read_trash(repository.backend, repository.cipher)
-        ending = trash.marked_among((entry for entry in entries if entry.deletable_at < soon), ())
+        ending = trash.MarkedPacks(
+            repository.backend, repository.cipher, lambda entry: entry.deletable_at < soon
+        )
         search = ChunkSearch(repository, self._manifest, ending)
         search.in_locations(self._ref)
         search.in_index()
+        if len(search.missing) and search.repository is not repository:
+            # Rather the marked packs of the tree's own folders than the index of a whole large repository.
+            search = ChunkSearch(search.repository, self._manifest)
+            search.in_index()
         if len(search.missing):
             return self._whole_index()
         index = search.index()

@@ -38,12 +38,16 @@ class IndexWriter:
     Thread-safe.
     """
 
-    def __init__(self, backend: Backend, cipher: RepositoryCipher, *, least: int, hints: str = "") -> None:
+    def __init__(
+        self, backend: Backend, cipher: RepositoryCipher, *, least: int, hints: str = "", folder: str = ""
+    ) -> None:
         """Prepare to write, without asking the store anything.
 
         :param least: the fewest bytes of new packs for which an index object is written before the take ends.
         :param hints: the prefix of the names of the tree's hints; empty to write none.
+        :param folder: that of the new packs, in a large repository.
         """
+        self._prefix = layout.in_folder(layout.INDEXES, folder)
         self._hints = hints
         self._backend = backend
         self._cipher = cipher
@@ -66,7 +70,7 @@ class IndexWriter:
             packs, self._pending = self._pending, []
             self._indexed_bytes += self._pending_bytes
             self._pending_bytes = 0
-        self._interim.append(self._put(encode_index(packs, self._cipher), layout.INDEXES, self._hints))
+        self._interim.append(self._put(encode_index(packs, self._cipher), self._prefix, self._hints))
 
     def finish(self, packs: Sequence[IndexedPack]) -> str | None:
         """Write one index object for all the tree's new packs, and delete the provisional ones written during
@@ -74,9 +78,9 @@ class IndexWriter:
         """
         if not packs:
             return None
-        digest = self._put(encode_index(packs, self._cipher), layout.INDEXES)
+        digest = self._put(encode_index(packs, self._cipher), self._prefix)
         # Only now: other snapshots may rely on these packs already.
-        self._try_to_delete([layout.index_name(interim) for interim in self._interim])
+        self._try_to_delete([self._prefix + interim for interim in self._interim])
         return digest
 
     def write_locations(self, packs: Sequence[IndexedPack], old_hints: Sequence[str] = ()) -> str | None:

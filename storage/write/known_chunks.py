@@ -10,11 +10,12 @@ index is searched for these chunks only if that is faster than storing them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
+from blake3 import blake3
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
@@ -47,6 +48,16 @@ class TreeHistory:
     group: Sequence[int] = ()
     """The numbers of the trees that store chunks for each other in this take."""
 
+    @property
+    def folder(self) -> str:
+        """The folder for the tree's new packs in a large repository. The trees of a group have the same
+        folder, because they rely on each other's packs.
+        """
+        first = min(self.group, default=self.tree)
+        # Modulo a prime, so that groups of eight consecutive trees get different folders.
+        number = blake3(self.job.encode()).digest()[0] + first % 257
+        return layout.FOLDERS[number % len(layout.FOLDERS)]
+
 
 def previous_commit(repository: Repository, job: str, preferred: str = "") -> Commit | None:
     """Return the snapshot against which the job's next take deduplicates, or None if there is none or it
@@ -78,6 +89,7 @@ class KnownChunks:
 
     def __init__(self, repository: Repository, history: TreeHistory, others: ChunkBroker) -> None:
         self._repository, self._others = repository, others
+        self.folder = history.folder
         self.hints_prefix = layout.hints_prefix(history.job, history.tree)
         self.old_hints: list[str] = []
         """The names of the hints that earlier takes of this tree left."""
@@ -102,11 +114,8 @@ class KnownChunks:
         # The trash first: a prune deletes packs before their entry, so a pack that was marked is either in
         # an entry or found to be gone.
         repository, previous = self._repository, history.previous
-        entries = trash.read_trash(repository.backend, repository.cipher)
+        marked = trash.MarkedPacks(repository.backend, repository.cipher)
         hints = self._list_hints(history)
-        if any(entry.damage for entry in entries):  # it may name any pack
-            return []
-        marked = trash.marked_among(entries, ())
         packs: dict[str, IndexedPack] = {}
         if previous is not None:
             with suppress(IntegrityError):
@@ -118,9 +127,8 @@ class KnownChunks:
             with suppress(IntegrityError):
                 hinted.update((pack.digest, pack) for pack in repository.read_pack_list(name))
         more = [pack for digest, pack in hinted.items() if digest not in packs and digest not in marked]
-        retired = trash.retired_packs(entries)
         found = [*packs.values(), *existing_packs(repository.backend, more)]
-        return [pack for pack in found if pack.digest not in retired]
+        return [pack for pack in found if not marked.is_retired(pack.digest)]
 
     def _list_hints(self, history: TreeHistory) -> list[str]:
         prefixes = (layout.hints_prefix(history.job, tree) for tree in {history.tree, *history.group})
@@ -128,20 +136,21 @@ class KnownChunks:
         self.old_hints = [name for name in names if name.startswith(self.hints_prefix)]
         return names
 
-    def _packs_of(self, previous: ManifestRef, marked: Collection[str]) -> dict[str, IndexedPack]:
+    def _packs_of(self, previous: ManifestRef, marked: trash.MarkedPacks) -> dict[str, IndexedPack]:
         manifest = load_manifest(self._repository, previous)
         search = ChunkSearch(self._repository, manifest, marked)
         search.in_locations(previous)
         if len(search.missing):
             at_stake = len(search.missing) * self._repository.config.chunker.average
-            if self._index_is_within(max(_SMALL_INDEX, at_stake // _STORED_PER_INDEX_BYTE)):
+            if _index_is_within(search.repository, max(_SMALL_INDEX, at_stake // _STORED_PER_INDEX_BYTE)):
                 search.in_index()
         return search.packs
 
-    def _index_is_within(self, budget: int) -> bool:
-        """Return whether all index objects have at most `budget` bytes. Lists no more than it must."""
-        for found in self._repository.backend.list(layout.INDEXES):
-            budget -= found.size
-            if budget < 0:
-                return False
-        return True
+
+def _index_is_within(repository: Repository, budget: int) -> bool:
+    """Return whether all index objects have at most `budget` bytes. Lists no more than it must."""
+    for found in repository.list_objects(layout.INDEXES):
+        budget -= found.size
+        if budget < 0:
+            return False
+    return True

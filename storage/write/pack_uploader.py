@@ -27,7 +27,7 @@ from cw_snapshot.storage.write.batches import Buffer
 
 _SLOW_UPLOAD_SECONDS = 1.0
 """An upload that takes longer shows that the link to the store is saturated. On a free link, a pack of 32 MiB
-takes 0.4 s to reach S3.
+takes 0.4 s to reach S3. Larger packs get more time in proportion.
 """
 _READY_SHARE = 0.25
 """Full packs that may wait for each upload in flight, so that the next begins when one ends."""
@@ -70,6 +70,7 @@ class PackUploader:
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
         restorable: bool = True,
+        folder: str = "",
     ) -> None:
         """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
@@ -79,13 +80,16 @@ class PackUploader:
         :param on_stored: called by the uploader threads with each pack that is durable.
         :param restorable: this process may be part of a job that is taken and restored, as a training's save
             or a prune in a job's script is. Only a take's own processes can rule that out.
+        :param folder: the folder of all packs; empty for any.
         """
         self._on_stored, self._restorable = on_stored, restorable
+        self._folder = folder
         self._monitor = monitor
         self._backend = backend
         self._buffers = buffers
         self._cipher = cipher
         self._target = target
+        self._slow_seconds = _SLOW_UPLOAD_SECONDS * max(1, target / (32 << 20))
         self._max_entries = max_entries
         self._open: dict[str, _OpenPack] = {}
         self._stored: list[IndexedPack] = []
@@ -132,7 +136,7 @@ class PackUploader:
             return len(self._pending) > 1 and (
                 len(self._pending) > self._window.size
                 or not self._may_open()
-                or time.monotonic() - next(iter(self._pending.values())) > _SLOW_UPLOAD_SECONDS
+                or time.monotonic() - next(iter(self._pending.values())) > self._slow_seconds
             )
 
     def finish(self) -> list[IndexedPack]:
@@ -192,7 +196,7 @@ class PackUploader:
             # Two incarnations may fill this pack with different chunks, and AES-GCM must never repeat a
             # nonce. So the salt that is stored is chosen only when the content is settled.
             pack.builder.rekey(self._cipher.for_new_pack())
-        digest, data = pack.builder.finish()
+        digest, data = pack.builder.finish(self._folder)
         with self._window.request(len(data)):
             self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer

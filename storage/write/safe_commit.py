@@ -134,7 +134,7 @@ def _seems_intact(
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
     digests = {node.digest for node in nodes}
-    if any(entry.manifests & digests for entry in trash.read_trash(repository.backend, repository.cipher)):
+    if any(map(trash.MarkedPacks(repository.backend, repository.cipher).has_manifest, digests)):
         return False
     return None not in object_sizes(repository.backend, [layout.manifest_name(digest) for digest in digests])
 
@@ -165,12 +165,11 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     begun = trash.boot_clock()
     now = trash.store_clock(repository.backend)
     soon = now + trash.SHORTEST_GRACE.total_seconds()
-    entries = trash.read_trash(repository.backend, repository.cipher)
-    ending = [entry for entry in entries if entry.damage or entry.deletable_at < soon]
-    unreadable = any(entry.damage for entry in ending)
-    avoid = repository.list_packs().keys() if unreadable else trash.marked_among(ending, ())
+    ending = trash.MarkedPacks(
+        repository.backend, repository.cipher, lambda entry: bool(entry.damage) or entry.deletable_at < soon
+    )
     for node in nodes:
-        if any(node.digest in entry.manifests for entry in ending):
+        if ending.has_manifest(node.digest):
             raise PrunedMeanwhileError(
                 what=f"a prune has deleted the manifest of {node.node}, or is about to"
             )
@@ -178,7 +177,8 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
             manifest = load_manifest(repository, node.ref)
         except IntegrityError as error:
             raise PrunedMeanwhileError(what=error.message.rstrip(".")) from error
-        search = ChunkSearch(repository, manifest, avoid)
+        # A copy in another folder does not count, because that folder's prune does not know of this tree.
+        search = ChunkSearch(repository.in_folders(node.folders), manifest, ending)
         search.in_locations(node.ref)
         search.in_index()
         if gone := len(search.missing):

@@ -52,7 +52,7 @@ from cw_snapshot.storage.write.stats import WriteStats
 
 @dataclass(frozen=True)
 class WriterSizes:
-    """The sizes of a writer's reads and packs. Only tests need other values than the defaults."""
+    """The sizes of a writer's reads and packs."""
 
     read_unit: int = 16 << 20
     """Bytes that are read and chunked at once; whole pages. Each batch holds the GIL for a fixed time."""
@@ -66,6 +66,21 @@ class WriterSizes:
     """Unless 0, the uploads follow the link from this number on (`RequestWindow`)."""
     backlog: int | None = None
     """The bytes that full packs may hold beyond what their uploads need; None for all of the budget."""
+
+
+LARGEST_PACK_TARGET = 256 << 20
+
+
+def large_pack_target(stream_bytes: int, memory: int, uploads: int) -> int:
+    """Return the `pack_target` for one stream in a large repository.
+
+    Larger packs save requests and a prune's time. But each upload in flight needs a pack of its own, so the
+    stream and `memory` must both suffice for `uploads` packs, and for two more that are being filled.
+    """
+    target = LARGEST_PACK_TARGET
+    while target > WriterSizes.pack_target and target * (uploads + 2) > min(stream_bytes, memory):
+        target //= 2
+    return target
 
 
 @dataclass(frozen=True)
@@ -162,6 +177,7 @@ class StreamWriter:
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
         restorable: bool = True,
+        folder: str = "",
     ) -> None:
         """Start the threads that compress and upload.
 
@@ -172,6 +188,7 @@ class StreamWriter:
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
             ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
+        :param folder: see `PackUploader`, also for `restorable`.
         :raises MemoryBudgetError: `memory` is too small.
         """
         self._monitor = monitor
@@ -204,6 +221,7 @@ class StreamWriter:
             on_stored=on_stored,
             worker_init=worker_init,
             restorable=restorable,
+            folder=folder,
         )
         self._batches: WorkQueue[_Batch] = WorkQueue(monitor)
         self._workers = WorkerPool(

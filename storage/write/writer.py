@@ -10,6 +10,7 @@ next take reuses the indexed part.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
@@ -20,9 +21,9 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.chunk_ids import unique_ids
+from cw_snapshot.storage.format.chunk_ids import Ids, unique_ids
 from cw_snapshot.storage.format.compression import Compression
-from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import (
     ZERO,
     Manifest,
@@ -92,8 +93,12 @@ class TreeWriter:
         sizes = sizes or WriterSizes()
         self._known = broker if isinstance(broker, KnownChunks) else None
         hints = self._known.hints_prefix if self._known else ""
+        self.folder = ""
+        """In a large repository, the folder of the tree's new packs."""
+        if repository.config.large:
+            self.folder = self._known.folder if self._known else secrets.choice(layout.FOLDERS)
         self._indexes = IndexWriter(
-            self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints
+            self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints, folder=self.folder
         )
         self.needed_packs: dict[str, int] = {}
         """The size of each pack in the tree's locations, by name."""
@@ -111,6 +116,7 @@ class TreeWriter:
             worker_init=worker_init,
             sizes=sizes,
             restorable=restorable,
+            folder=self.folder,
         )
 
     @property
@@ -173,9 +179,8 @@ class TreeWriter:
 
     def packs_unmarked(self) -> bool:
         """Return whether none of the tree's packs is marked for deletion. Call it as `unmarked_after`."""
-        packs = {digest for name in self.needed_packs if (digest := layout.digest_of(name))}
-        marked = trash.marked_among(trash.read_trash(self._backend, self._repository.cipher), packs)
-        return packs.isdisjoint(marked)
+        marked = trash.MarkedPacks(self._backend, self._repository.cipher)
+        return not any(layout.digest_of(name) in marked for name in self.needed_packs)
 
     def packs_exist(self) -> bool:
         """Return whether the store has every pack that the tree stored or reused. Call it after `finish`, as
@@ -217,7 +222,15 @@ class TreeWriter:
         if len(chunks) >= LARGE_MANIFEST:
             short, _ = self._put(layout.metadata_name, Manifest(metadata, {}, chunks[:0]))
         digest, size = self._put(layout.manifest_name, Manifest(metadata, streams, chunks, locations))
-        return ManifestRef(digest, size, index, locations, short)
+        return ManifestRef(digest, size, index, locations, short, folders=self._folders_of(packs, chunks))
+
+    def _folders_of(self, packs: Sequence[IndexedPack], chunks: Ids) -> frozenset[str] | None:
+        """Return `ManifestRef.folders`. Any broker but `KnownChunks` may have vouched for a chunk in a pack
+        of which we know nothing.
+        """
+        if not self.folder or not (self._known or ChunkIndex(packs).contains(chunks).all()):
+            return None
+        return frozenset(layout.folder_of_pack(pack.digest) for pack in packs)
 
     def _put(self, name_of: Callable[[str], str], manifest: Manifest) -> tuple[str, int]:
         """Store `manifest`, and return its digest and size."""

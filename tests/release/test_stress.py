@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import os
 import subprocess
 from collections import Counter
 from contextlib import ExitStack
@@ -25,6 +26,7 @@ from tests.release.installation import TODAY, Installation
 
 STRESS = Path(__file__).with_name("stress")
 ROLES = "take save save publish prune prune pin_or_remove read"
+LARGE_ROLES = "take_groups take_groups save publish prune prune prune_folder pin_or_remove read"
 
 
 @pytest.fixture
@@ -32,10 +34,12 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.syspath_prepend(STRESS)
     check = importlib.import_module("roles").check
 
-    def run_and_check(seed: int, seconds: int, *casts: tuple[Path, str, str]) -> Counter[str]:
+    def run_and_check(
+        seed: int, seconds: int, *casts: tuple[Path, str, str], large: bool = False
+    ) -> Counter[str]:
         """:param casts: each is a Python, a module of roles, and the roles that it plays."""
         backend = DirectoryBackend(tmp_path / "repository", create=True)
-        repository = Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed))
+        repository = Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed), large=large)
         with ExitStack() as running:
             drivers = []
             for number, (python, module, roles) in enumerate(casts):
@@ -79,3 +83,23 @@ def test_nor_beside_older_releases(run, lasting: Path, second: Path, newest: Pat
         (without_locations, "roles_of_97428dd", "take prune"),
     )
     assert min(counts[what] for what in ("take", "save", "publish", "prune", "kills", "deleted packs")) > 5
+
+
+def test_nor_in_a_large_repository(run) -> None:
+    counts = run(0, 12, (TODAY, "roles", LARGE_ROLES), large=True)
+    assert counts["take_groups"] and counts["prune_folder"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * 3600)
+def test_nor_in_a_large_repository_for_long(run) -> None:
+    """CW_TEST_SECONDS=3600 runs it for an hour."""
+    counts = run(4, int(os.environ.get("CW_TEST_SECONDS", "180")), (TODAY, "roles", LARGE_ROLES), large=True)
+    assert min(counts[what] for what in (*LARGE_ROLES.split(), "kills", "deleted packs", "repacks")) > 5
+
+
+@pytest.mark.slow
+def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting: Path, newest: Path) -> None:
+    with_checkpoints = Installation(lasting / "newest", newest).python
+    counts = run(5, 90, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
+    assert min(counts[what] for what in ("take", "take_groups", "save", "prune", "deleted packs")) > 5

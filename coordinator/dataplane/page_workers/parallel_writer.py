@@ -42,7 +42,7 @@ from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
 from cw_snapshot.storage.pages import Run
 from cw_snapshot.storage.write.stats import WriteStats
-from cw_snapshot.storage.write.stream_writer import WriterSizes
+from cw_snapshot.storage.write.stream_writer import WriterSizes, large_pack_target
 
 
 class ParallelWriter(MemorySharingWriter):
@@ -160,6 +160,10 @@ class ParallelWriter(MemorySharingWriter):
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
         settings, workers, behind = self._settings, self._workers, self._behind
         uploads = request_limits(settings, workers)
+        pack_target = WriterSizes.pack_target
+        if self._config.large:
+            stream_bytes = sum(nbytes for _, nbytes in pages.runs())
+            pack_target = large_pack_target(stream_bytes, self._limit // (workers + 1), uploads.most)
         return StoreTask(
             pages,
             begin,
@@ -173,6 +177,8 @@ class ParallelWriter(MemorySharingWriter):
             memory=self._limit,
             first_uploads=uploads.first,
             backlog=self._usual // (workers + 1),
+            pack_target=pack_target,
+            folder=self.folder,
         )
 
     def _handle(

@@ -101,7 +101,10 @@ class StoreTask:
     """The most bytes that a `WorkerShare` will grant."""
     first_uploads: int = 0
     backlog: int | None = None
-    """As in `WriterSizes`. A parent of an older release sends neither."""
+    """As in `WriterSizes`. A parent of an older release sends neither, nor the next two."""
+    pack_target: int = WriterSizes.pack_target
+    folder: str = ""
+    """That of the tree's packs, in a large repository."""
 
     def run(self, parent: ParentLink) -> tuple[StoredStream, WriteStats]:
         """Return how the pages were cut, and the final counts."""
@@ -127,9 +130,13 @@ class StoreTask:
             compression=self.compression,
             worker_init=thread_priority.yield_to_job,
             sizes=WriterSizes(
-                uploaders=self.uploads, first_uploaders=self.first_uploads, backlog=self.backlog
+                uploaders=self.uploads,
+                first_uploaders=self.first_uploads,
+                backlog=self.backlog,
+                pack_target=self.pack_target,
             ),
             restorable=False,
+            folder=self.folder,
         )
         writer.resize(0)
         share = _renew_share(parent, writer, None)

@@ -387,6 +387,8 @@ class TakeParticipant(Participant):
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(time.monotonic() - begun, 3),
         }
+        if manifest.folders is not None:
+            result["folders"] = sorted(manifest.folders)
         if group:
             result["sample"] = group.sample.hex()
         if self._context.behind is None:

@@ -145,6 +145,8 @@ class StoredPages(PacksChecked):
     """The digest of the repository object that lists the chunks in this tree's newly written packs; None if
     it wrote none.
     """
+    folders: NotRequired[list[str]]
+    """See `ManifestRef.folders`."""
     sample: NotRequired[str]
     """A `ChunkSample` of the chunks that the tree has claimed in its group."""
     locations: NotRequired[str | None]

@@ -31,7 +31,13 @@ from cw_snapshot.errors import ExitCode, UsageError
     help="The average size of the chunks in which data is deduplicated: a power of two from 4KiB to 1MiB. "
     "[default: 128KiB, and 1MiB for processes and files of 4GiB or more]",
 )
-def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None) -> None:
+@click.option(
+    "--large",
+    is_flag=True,
+    help="For more than about 30 nodes that are taken regularly: prunes work folder by folder, also on the "
+    "agents, and large processes get large packs. Older releases refuse to prune such a repository.",
+)
+def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None, large: bool) -> None:
     """Create an empty repository. `take` never creates one.
 
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
@@ -62,9 +68,15 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None)
     if encrypt and not keys:
         keys = [ask_new_passphrase("--passphrase-file or --key-file")]
     backend = open_backend(url, create=True)
-    with audit.action(context.settings, "init", repository=backend.location, options={"encrypt": encrypt}):
-        repository = Repository.init(backend, chunker=chunker, keys=keys)
-    document = {"repository": url, "id": repository.config.repository_id, "encrypted": encrypt}
+    chosen = {"encrypt": encrypt, "large": large}
+    with audit.action(context.settings, "init", repository=backend.location, options=chosen):
+        repository = Repository.init(backend, chunker=chunker, keys=keys, large=large)
+    document = {
+        "repository": url,
+        "id": repository.config.repository_id,
+        "encrypted": encrypt,
+        "large": large,
+    }
     context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
     if encrypt:
         note("Back up the passphrase or key file: without a key, nothing in the repository can be read.")

@@ -18,9 +18,11 @@ from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.config.settings import parse_age, parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.storage.errors import SnapshotNotFoundError
+from cw_snapshot.storage.errors import FolderNotPrunedError, SnapshotNotFoundError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.prune_on_agents import AgentPruner
+    from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.catalog.retention import RetentionPolicy
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult
 
@@ -84,18 +86,18 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
         click.echo(f"{size_text(result.copied_bytes)} {done}copied out of packs that are mostly garbage")
     if result.marked or not options.at_once:
         click.echo(f"{size_text(result.marked_bytes)} {done}marked for deletion: {result.marked} packs")
-    waiting = sum(pack.size for pack in result.plan.waiting)
+    waiting = result.waiting_bytes
     if waiting:
         click.echo(
             f"{size_text(waiting)} marked for deletion earlier, and still within the --free-after period"
         )
-    if result.plan.fresh_bytes:
+    if result.fresh_bytes:
         then = (
             "; --free-after 0 frees it now"
             if options.alone
             else ", but a running take may need it; a later prune checks again"
         )
-        click.echo(f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it{then}")
+        click.echo(f"{size_text(result.fresh_bytes)} too new to delete: no snapshot needs it{then}")
     if result.marked or waiting:
         click.echo("to free the marked data, prune again when the --free-after period has passed")
 
@@ -129,13 +131,26 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     is_flag=True,
     help=(
         "Take turns with other scheduled prunes: do nothing if a scheduled prune has run within 50 "
-        "minutes. Use the longest --free-after of all scheduled prunes."
+        "minutes. Use the longest --free-after of all scheduled prunes. In a large repository, use the "
+        "agents if a cluster file is set."
     ),
 )
 @click.option(
     "--alone",
     is_flag=True,
     help="Promise that nothing else uses the repository. Then any --free-after is safe, even 0.",
+)
+@click.option(
+    "--on-agents",
+    is_flag=True,
+    help="Spread the folders of a large repository (`repo init --large`) over the cluster's agents.",
+)
+@click.option(
+    "--folder",
+    "folders",
+    metavar="AA",
+    multiple=True,
+    help="Free only the packs below packs/AA/ of a large repository. May be repeated.",
 )
 def prune_command(
     context: CommandContext,
@@ -147,6 +162,8 @@ def prune_command(
     max_unused: str,
     alone: bool,
     scheduled: bool,
+    on_agents: bool,
+    folders: tuple[str, ...],
     **counts: int,
 ) -> int:
     """Delete old snapshots according to retention rules, and free data that no snapshot needs.
@@ -165,6 +182,7 @@ def prune_command(
     """
     from cw_snapshot.coordinator.records import audit, leader
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
+    from cw_snapshot.storage.maintenance.prune_pace import falling_behind
     from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 
     options = PruneOptions(
@@ -177,30 +195,28 @@ def prune_command(
         alone=alone,
         dry_run=dry_run,
         threads=context.settings.threads,
+        folders=_folders(folders),
     )
-    if job is not None and options.policy.empty:
-        raise UsageError(
-            what="--job only chooses the job that the retention rules apply to: give at least one --keep rule"
-        )
-    if scheduled and (alone or dry_run or not options.policy.empty):
-        raise UsageError(
-            what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
-        )
+    _check_combination(options, scheduled=scheduled)
     repository = context.repository()
     leader.require_leader(context.settings)
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
+    agents = _agents(context, repository, required=on_agents) if on_agents or scheduled else None
     what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
     result = PruneResult()
     with prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace) as agreed:
         if agreed is not None:
             with audit.action(context.settings, "prune", **what) as line:
-                result = prune(repository, replace(options, grace=agreed), log=note)
+                result = prune(repository, replace(options, grace=agreed), log=note, prune_elsewhere=agents)
                 line["deleted_packs"] = result.deleted
                 if result.problems:
                     line |= audit.outcome_of(result.problems[0])
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed is None)
+    spread = agents is not None and bool(agents.folders_by_node)
+    behind = falling_behind(result.seconds_for_an_hour, large=repository.config.large, on_agents=spread)
+    document |= {"behind": behind or None, "folders_by_node": dict(agents.folders_by_node) if agents else {}}
     output = context.answer if dry_run else context.emit
     if agreed is None:
         output(
@@ -210,8 +226,47 @@ def prune_command(
         )
         return 0
     output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    if behind:
+        note(f"warning: {behind}")
     _note_problems(result, versioned=versioned)
     return int(ExitCode.INTEGRITY) if result.problems else 0
+
+
+def _folders(given: tuple[str, ...]) -> tuple[str, ...] | None:
+    from cw_snapshot.storage.backends.layout import FOLDERS
+
+    folders = tuple(dict.fromkeys(text.lower().strip("/").removeprefix("packs/") for text in given))
+    for folder in folders:
+        if folder not in FOLDERS:
+            raise UsageError(what=f"--folder takes two hexadecimal digits, from 00 to ff, not {folder!r}")
+    return folders or None
+
+
+def _check_combination(options: PruneOptions, *, scheduled: bool) -> None:
+    has_rules = not options.policy.empty
+    if options.job is not None and not has_rules:
+        raise UsageError(
+            what="--job only chooses the job that the retention rules apply to: give at least one --keep rule"
+        )
+    if scheduled and (options.alone or options.dry_run or has_rules):
+        raise UsageError(
+            what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
+        )
+    if options.folders and (has_rules or scheduled):
+        raise UsageError(what="--folder frees only packs, so it does not go with --keep or --scheduled")
+
+
+def _agents(context: CommandContext, repository: Repository, *, required: bool) -> AgentPruner | None:
+    """Return what prunes folders on the agents. Unless that is `required`, return None where it can't be."""
+    possible = repository.config.large and context.settings.cluster is not None and not context.own_repository
+    if not (required or possible):
+        return None
+    if not repository.config.large:
+        raise UsageError(what="--on-agents needs a repository that was created with `repo init --large`")
+    from cw_snapshot.coordinator.cluster.prune_on_agents import AgentPruner
+    from cw_snapshot.coordinator.config.open_repository import repository_url
+
+    return AgentPruner(context.cluster(), repository, repository_url(context.settings), note)
 
 
 def _note_problems(result: PruneResult, *, versioned: bool) -> None:
@@ -227,7 +282,10 @@ def _note_problems(result: PruneResult, *, versioned: bool) -> None:
     if result.interrupted:
         note("another prune is running; the next prune frees the rest")
     for problem in result.problems:
-        note(f"not copied: {problem.message}")
+        if problem.code == FolderNotPrunedError.code:
+            note("\n  ".join([problem.message, *problem.evidence]))
+        else:
+            note(f"not copied: {problem.message}")
     for fix in dict.fromkeys(problem.fix for problem in result.problems):
         note(f"Fix: {fix}")
 
@@ -246,8 +304,8 @@ def _document(result: PruneResult, *, dry_run: bool, versioned: bool, skipped: b
         "copied_bytes": result.copied_bytes,
         "condemned_packs": result.marked,
         "condemned_bytes": result.marked_bytes,
-        "waiting_bytes": sum(pack.size for pack in result.plan.waiting),
-        "fresh_bytes": result.plan.fresh_bytes,
+        "waiting_bytes": result.waiting_bytes,
+        "fresh_bytes": result.fresh_bytes,
         "retained": result.retained,
         "interrupted": result.interrupted,
         "skipped": skipped,

@@ -242,10 +242,10 @@ class VersionWriter:
             return False
         self._marks_read = Stopwatch()
         repository = self._series.repository
-        entries = trash.read_trash(repository.backend, repository.cipher)
-        manifests = {node.digest for node in chain.nodes}
-        packs = set(map(digest_of, self._chain_packs))
-        return any(entry.damage or entry.packs & packs or entry.manifests & manifests for entry in entries)
+        marked = trash.MarkedPacks(repository.backend, repository.cipher)
+        if any(marked.has_manifest(node.digest) for node in chain.nodes):
+            return True
+        return any(digest_of(name) in marked for name in self._chain_packs)
 
     def _begin_chain(self, keyframe: Sequence[RankManifest], since: Stopwatch) -> None:
         self._chain_packs = {pack for rank in keyframe for pack in rank.packs} if self._rank == 0 else set()

@@ -22,7 +22,7 @@ from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
-from cw_snapshot.storage.format.commit import NodeManifest
+from cw_snapshot.storage.format.commit import NodeManifest, node_manifests
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
@@ -80,7 +80,7 @@ class RankManifest:
     """The names of the packs that it needs."""
 
     def node(self, name: str) -> NodeManifest:
-        return NodeManifest(name, self.ref.digest, self.ref.size, self.ref.locations, self.ref.metadata)
+        return node_manifests([name], [self.ref], ())[0]
 
 
 def write_rank(

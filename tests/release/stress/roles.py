@@ -27,6 +27,7 @@ from cw_snapshot.tensors.publishing import VersionWriter
 from cw_snapshot.tensors.series import Series
 
 SIZES = writer.WriterSizes(read_unit=1 << 20, pack_target=64 << 10)
+GROUPINGS = [[[0, 1, 2]], [[0], [1], [2]], [[0], [1, 2]], [[0, 2], [1]]]
 PIECES = [Piece.of_whole(f"part{rank}", "uint8", (SIZE,)) for rank in range(2)]
 
 
@@ -49,6 +50,27 @@ def take(actor):
     fields = {"job": "job", "incarnation": 0, "summary": {"label": str(step)}}
     nodes, indexes = node_manifests(["node"], [ref], [[0]]), [ref.index] if ref.index else []
     commit_safely(repository, relied_on=checks, nodes=nodes, indexes=indexes, **fields)
+
+
+def take_groups(actor):
+    """Three trees, of which two are equal. Their groups change, and with those their folders."""
+    repository, step, checks = actor.repository, actor.step(), NodeChecks(packs_exist=True)
+    job, groups = actor.dice.choice(["wide", "wider"]), actor.dice.choice(GROUPINGS)
+    before, refs = previous_commit(repository, job), {}
+    for group in groups:
+        claimed = LocalBroker(ChunkIndex(()))
+        for number in group:
+            broker = KnownChunks(
+                repository, TreeHistory(job, number, tree_of(before, number), group), claimed
+            )
+            with writer.TreeWriter(repository, broker, threads=1, memory=128 << 20) as tree:
+                tree.add_stream("memory", BytesSource(content(number % 2, step)), "memory", SIZE)
+                refs[number] = tree.finish({})
+            checks.packs_exist &= tree.packs_exist()
+    actor.stall_at_times()
+    nodes = node_manifests(["n0", "n1", "n2"], [refs[number] for number in range(3)], groups)
+    fields = {"job": job, "incarnation": 0, "summary": {"label": str(step)}}
+    commit_safely(repository, relied_on=checks, nodes=nodes, **fields)
 
 
 def save(actor):
@@ -78,7 +100,26 @@ def prune(actor):
     options = PruneOptions(
         policy, grace=actor.hour, most_unused=dice.random(), repack_located=dice.random() < 0.3
     )
-    return {"deleted packs": run_prune(actor.repository, options, sizes=SIZES).deleted}
+    return _counts(run_prune(actor.repository, options, sizes=SIZES))
+
+
+def prune_folder(actor):
+    """One folder of a large repository, as an agent does."""
+    dice = actor.dice
+    folders = sorted({digest[:2] for digest in actor.repository.list_packs()})
+    options = PruneOptions(
+        grace=actor.hour,
+        most_unused=dice.random(),
+        repack_located=dice.random() < 0.3,
+        folders=tuple(dice.sample(folders, min(len(folders), 1))),
+    )
+    return _counts(run_prune(actor.repository, options, sizes=SIZES))
+
+
+def _counts(result):
+    refused = [str(problem) for problem in result.problems if problem.code == "folder-not-pruned"]
+    counts = {"deleted packs": result.deleted, "repacks": int(result.copied_bytes > 0)}
+    return counts | ({"faults": 1, "details": refused} if refused else {})
 
 
 def pin_or_remove(actor):
@@ -110,8 +151,8 @@ def check(repository, ref):
 def _is_right(repository, commit):
     label, kind = int(commit.summary["label"]), kind_of(commit)
     if kind is EntryKind.SNAPSHOT:
-        found = TreeReader(repository, commit.nodes[0].ref).read_files(["memory"])
-        return found["memory"] == content(0, label).tobytes()
+        found = [TreeReader(repository, node.ref).read_file("memory") for node in commit.nodes]
+        return found == [content(number % 2, label).tobytes() for number in range(len(found))]
     series = Series(repository, commit.job, kind)
     if kind is EntryKind.CHECKPOINT:
         arrays = {piece: np.zeros(SIZE, np.uint8) for piece in PIECES}

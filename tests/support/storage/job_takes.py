@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from cw_snapshot.storage.catalog.repository import Repository
@@ -19,13 +19,14 @@ from tests.support.storage.doubles import FaultyBackend, Pieces, PieceSource, ov
 
 @dataclass
 class StoredJob:
-    """A take of one group of trees that only lacks its commit."""
+    """A take of some trees that only lacks its commit."""
 
     repository: Repository
     job: str
     checks: NodeChecks
     writers: list[TreeWriter]
     refs: list[ManifestRef]
+    groups: Sequence[Sequence[int]]
 
     @property
     def new_bytes(self) -> int:
@@ -37,21 +38,29 @@ class StoredJob:
 
     def commit(self, **fields: Any) -> Commit:
         trees = range(len(self.refs))
-        nodes = node_manifests([f"node-{tree}" for tree in trees], self.refs, [trees])
+        nodes = node_manifests([f"node-{tree}" for tree in trees], self.refs, self.groups)
         indexes = [ref.index for ref in self.refs if ref.index]
         fields = {"job": self.job, "incarnation": 0, "indexes": indexes, **fields}
         return commit_safely(self.repository, relied_on=self.checks, nodes=nodes, **fields)
 
 
 def store_job(
-    repository: Repository, *trees: bytes | Mapping[str, Pieces], job: str = "job", **options: Any
+    repository: Repository,
+    *trees: bytes | Mapping[str, Pieces],
+    job: str = "job",
+    groups: Sequence[Sequence[int]] = (),
+    **options: Any,
 ) -> StoredJob:
-    """Store these trees, of which each is its streams, or the pages of its one stream `mem`."""
-    stored = StoredJob(repository, job, NodeChecks(), [], [])
-    before, claimed, group = previous_commit(repository, job), LocalBroker(ChunkIndex(())), range(len(trees))
-    brokers = [
-        KnownChunks(repository, TreeHistory(job, n, tree_of(before, n), group), claimed) for n in group
-    ]
+    """Store these trees, of which each is its streams, or the pages of its one stream `mem`. By default they
+    are one group.
+    """
+    stored = StoredJob(repository, job, NodeChecks(), [], [], groups or [range(len(trees))])
+    before, known = previous_commit(repository, job), {}
+    for group in stored.groups:
+        claimed = LocalBroker(ChunkIndex(()))
+        for n in group:
+            known[n] = KnownChunks(repository, TreeHistory(job, n, tree_of(before, n), group), claimed)
+    brokers = [known[n] for n in range(len(trees))]
     for tree, broker in zip(trees, brokers, strict=True):
         with writer(repository, broker=broker, **options) as one:
             for name, pieces in ({"mem": [(0, tree)]} if isinstance(tree, bytes) else tree).items():
@@ -60,6 +69,11 @@ def store_job(
         stored.writers.append(one)
     stored.check_packs()
     return stored
+
+
+def as_older_release(repository: Repository) -> Repository:
+    """The same repository for a writer that does not know that it is large."""
+    return Repository(repository.backend, replace(repository.config, large=False))
 
 
 def holds(repository: Repository, commit: Commit, *trees: bytes) -> bool:

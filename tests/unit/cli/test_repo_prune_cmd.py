@@ -101,3 +101,29 @@ def test_damage(run: Run, snapshot: str, newer: Commit, repository: Path) -> Non
     assert done.code == 7
     assert newer.nodes[0].digest in done.json["evidence"][0]
     assert len(run("list", "--json").json["snapshots"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (["--folder", "0a"], "repo init --large"),
+        (["--on-agents"], "repo init --large"),
+        (["--folder", "0ab"], "two hexadecimal digits"),
+        (["--folder", "0a", "--keep-last", "1"], "does not go with --keep"),
+    ],
+)
+def test_options_of_large_repositories_are_checked(
+    run: Run, snapshot: str, words: list[str], cause: str
+) -> None:
+    refused = run("repo", "prune", *words)
+    assert refused.code == 2 and cause in refused.err
+
+
+def test_one_folder_of_a_large_repository(run: Run, tmp_path: Path) -> None:
+    where = ("--repo", str(tmp_path / "large"))
+    assert run("repo", "init", "--large", *where).code == 0
+    ref = store(Repository.open(tmp_path / "large"), {"mem": [(0, random_pages(8))]}, memory=64 << 20)
+    (folder,) = ref.folders
+    at_once = ("repo", "prune", "--alone", "--free-after", "0", "--json", *where)
+    assert run(*at_once, "--folder", "01" if folder == "00" else "00").json["freed_packs"] == 0
+    assert run(*at_once, "--folder", f"packs/{folder.upper()}/").json["freed_packs"] == 1

@@ -28,6 +28,7 @@ FEATURES = {
     "cannot-heal", "container-migration", "container-rollback", "gpu-migration", "spare-containers",
     "nic-maintenance", "rdma-snapshots", "standby-caches", "rdma", "same-step", "weights", "checkpoints",
     "large-repository",
+    "between-steps",
     "hf-trainer",
     "accelerate",
     "probes", "rdma-by-itself", "hide-gap", "own-inputs", "remembered-addresses", "cluster-status",

@@ -41,7 +41,7 @@ def digests(repository: Repository, commit: Commit) -> dict[str, str]:
     return {name: digest(stream) for streams in trees for name, stream in streams.items()}
 
 
-WITH_LOCATIONS = [("locations", []), ("locations-encrypted", [KEY_FILE])]
+WITH_LOCATIONS = [("locations", []), ("locations-encrypted", [KEY_FILE]), ("large", [])]
 ALL = [("plain", []), ("encrypted", [KEY_FILE]), ("planes", []), ("order", []), *WITH_LOCATIONS]
 
 

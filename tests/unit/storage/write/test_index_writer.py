@@ -61,7 +61,7 @@ def test_what_is_marked_is_not_used_and_goes(repository: Repository, clock: Cloc
 
 
 def test_a_finished_take_leaves_one_index(repository: Repository) -> None:
-    assert list(take(repository, STREAMS).indexes) == repository.list_indexes()
+    assert list(take(repository, STREAMS).indexes) == list(repository.list_indexes())
     assert not repository.load_index().interim_packs
 
 

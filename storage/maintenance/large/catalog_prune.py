@@ -1,0 +1,82 @@
+"""Pruning all of a large repository that is in no folder of packs: commits, manifests and their shortcuts.
+
+This reads only commits. It also clears up after older releases, whose trash entries and index objects name
+packs of all folders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, StoreFullError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions
+from cw_snapshot.storage.maintenance.prune_run import PruneRun
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan
+from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage
+
+
+def _survey_commits(
+    refs: Sequence[SnapshotRef],
+    packs: StoredPacks,
+    each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+    *,
+    threads: int,
+) -> set[SnapshotRef]:
+    """Do what `scan_usage` does, without the trees' manifests and chunks."""
+
+    def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
+        try:
+            return packs.repository.read_commit(ref)
+        except SnapshotNotFoundError:
+            return None
+        except IntegrityError as error:
+            return error
+
+    deleted = set()
+    with ThreadPoolExecutor(max(threads, REQUEST_THREADS)) as pool:
+        for ref, found in zip(refs, pool.map(read, refs), strict=True):
+            if found is None:
+                deleted.add(ref)
+            elif isinstance(found, IntegrityError):
+                each(ref, found)
+            else:
+                for node in found.nodes:
+                    each(ref, TreeUsage(found, node))
+    return deleted
+
+
+class CatalogPrune(PruneRun):
+    """The prune of a view without packs."""
+
+    _survey = staticmethod(_survey_commits)
+
+    def __init__(self, repository: Repository, options: PruneOptions, log: Callable[[str], None]) -> None:
+        super().__init__(repository.in_folders(()), options, None, log)
+        self._whole = repository
+
+    def _has_packs_left(self, entry: TrashEntry, left: Set[str]) -> bool:
+        return self._any_exists(entry.packs)
+
+    def _delete_orphans(self, scan: RepositoryScan) -> None:
+        """Also delete older releases' index objects whose packs are all gone, and replace a lost fence."""
+        super()._delete_orphans(scan)
+        has_fence = False
+        for key in [key for key in self._whole.list_indexes() if "/" not in key]:
+            with suppress(IntegrityError):  # `repo verify` reports it, and no folder's prune needs it
+                packs = self._whole.read_index(key)
+                has_fence |= not packs
+                if packs and not self._any_exists(pack.digest for pack in packs):
+                    self._delete_if_permitted([layout.index_name(key)])
+        if not has_fence:
+            with suppress(StoreFullError):
+                self._whole.put_fence()
+
+    def _any_exists(self, packs: Iterable[str]) -> bool:
+        return any(self._backend.head(layout.pack_name(digest)) is not None for digest in packs)

@@ -1,0 +1,103 @@
+"""Pruning one folder of a large repository, at a cost that grows only with that folder.
+
+Invariant: each folder that a tree's commit names keeps a copy of each of the tree's chunks that it has. A
+tree that names no folders, as from an older release, counts in all folders. A folder's prune copies chunks
+only within the folder. So each folder is safe for the same reasons as an ordinary repository.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import StoredObject
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import INDEX_BATCH, OnDamage, Repository
+from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions
+from cw_snapshot.storage.maintenance.prune_run import PruneRun
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan
+from cw_snapshot.storage.write.stream_writer import WriterSizes
+
+CommitCache = dict[SnapshotRef, tuple[tuple[int, float], Commit]]
+"""The commits that the prunes of other folders have read, each with the size and time of its object. A
+restored training may delete a commit and create it again.
+"""
+
+
+class FolderView(Repository):
+    """One folder of a large repository, and of each commit the trees that may rely on that folder."""
+
+    def __init__(self, repository: Repository, folder: str, commits: CommitCache) -> None:
+        super().__init__(repository.backend, repository.config)
+        self.folder = folder
+        self.folders = frozenset([folder])
+        self.settled_before = -math.inf
+        """A time by the store's clock. The prune leaves packs alone that were stored later."""
+        self._commits = commits
+        self._listed: dict[SnapshotRef, StoredObject] = {}
+        self._footers: dict[str, IndexedPack] = {}
+
+    def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
+        listed = self._list_commits(job)
+        self._listed.update(listed)
+        return sorted(listed)
+
+    def read_commit(self, ref: SnapshotRef) -> Commit:
+        version = (self._listed[ref].size, self._listed[ref].modified)
+        if ref not in self._commits or self._commits[ref][0] != version:
+            self._commits[ref] = version, replace(super().read_commit(ref), indexes=())
+        commit = self._commits[ref][1]
+        nodes = [node for node in commit.nodes if node.folders is None or self.folder in node.folders]
+        return replace(commit, nodes=tuple(nodes))
+
+    def iter_indexes(
+        self,
+        on_damage: OnDamage,
+        select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
+        batch_bytes: float = INDEX_BATCH,
+    ) -> Iterator[list[IndexedPack]]:
+        """Yield the packs of the folder's index objects, and then the old packs that those lack.
+
+        Such a pack is of a dead take, or of an older release, or its index object was lost. A chunk that this
+        folder seems to lack may be in another folder, so only the pack's footer shows whether it is needed.
+        """
+        indexed: set[str] = set()
+        for packs in super().iter_indexes(on_damage, select, batch_bytes):
+            indexed.update(pack.digest for pack in packs)
+            yield packs
+        sizes = {
+            digest: found.size
+            for found in self.list_objects(layout.PACKS)
+            if (digest := layout.digest_of(found.name)) and digest not in indexed
+            if found.modified <= self.settled_before
+        }
+        read, _ = self.read_footers({digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()})
+        self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
+        yield select([self._footers[digest] for digest in sizes if digest in self._footers])
+
+
+class FolderPrune(PruneRun):
+    """The prune of one folder's packs, index objects and trash entries."""
+
+    def __init__(self, view: FolderView, options: PruneOptions, sizes: WriterSizes | None) -> None:
+        super().__init__(view, options, sizes, lambda _: None)
+        self._view = view
+
+    def _clock(self) -> float:
+        now = super()._clock()
+        self._view.settled_before = now - min(self._options.grace, trash.SHORTEST_GRACE).total_seconds()
+        return now
+
+    def _own_entries(self, scan: RepositoryScan) -> list[TrashEntry]:
+        return [entry for entry in scan.entries if layout.folder_in(entry.name) == self._view.folder]
+
+    def _unreferenced_manifests(self, scan: RepositoryScan) -> list[str]:
+        return []  # this scan knows only the trees of one folder
+
+    def _delete_orphans(self, scan: RepositoryScan) -> None:
+        """Leave them to the catalog's prune, for the same reason."""

@@ -1,0 +1,93 @@
+"""The order of a large repository's prune. Its folders may be pruned anywhere, in any order, and at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
+from cw_snapshot.storage.errors import FolderNotPrunedError, PruneRefusedError
+from cw_snapshot.storage.maintenance.large.catalog_prune import CatalogPrune
+from cw_snapshot.storage.maintenance.large.folder_prune import CommitCache, FolderPrune, FolderView
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
+from cw_snapshot.storage.write.stream_writer import WriterSizes
+
+FolderPruner = Callable[[PruneOptions], PruneResult]
+"""Prunes the `folders` of these options, as `prune_folders` does."""
+
+
+def prune_large(
+    repository: Repository,
+    options: PruneOptions,
+    sizes: WriterSizes | None,
+    log: Callable[[str], None],
+    prune_elsewhere: FolderPruner | None,
+) -> PruneResult:
+    """Prune the catalog, unless `options` names folders, and then the folders.
+
+    :raises PruneRefusedError: a commit is damaged, or the rules would delete snapshots while a kept snapshot
+        is damaged.
+    """
+    pruner = prune_elsewhere or (lambda chosen: prune_folders(repository, chosen, sizes, log))
+    if options.folders is not None:
+        return pruner(options)
+    in_use = _folders_in_use(repository)
+    for_folders = replace(options, policy=RetentionPolicy(), job=None, folders=in_use)
+    if options.dry_run or not options.policy.empty:
+        preview = CatalogPrune(repository, replace(options, dry_run=True), lambda _: None).run()
+        if options.dry_run or preview.removed:
+            # As in an ordinary repository, no snapshot goes while one that the rules keep is damaged.
+            folders = tuple(sorted({*in_use, *_named_folders(repository)}))
+            ignored = frozenset(preview.removed)
+            preview.add(pruner(replace(for_folders, folders=folders, dry_run=True, ignored=ignored)))
+            _refuse_if_damaged(preview)
+        if options.dry_run:
+            return preview
+    result = CatalogPrune(repository, options, log).run()
+    result.add(pruner(for_folders))
+    return result
+
+
+def prune_folders(
+    repository: Repository, options: PruneOptions, sizes: WriterSizes | None, log: Callable[[str], None]
+) -> PruneResult:
+    """Prune the `folders` of `options`, one after the other. A damaged folder does not stop the others."""
+    folders = options.folders or ()
+    total = PruneResult()
+    commits: CommitCache = {}
+    for number, folder in enumerate(folders, 1):
+        if not options.dry_run:
+            log(f"pruning folder {folder} ({number} of {len(folders)})")
+        try:
+            total.add(FolderPrune(FolderView(repository, folder, commits), options, sizes).run())
+        except PruneRefusedError as error:
+            total.problems.append(FolderNotPrunedError(folder=folder, evidence=error.evidence))
+    return total
+
+
+def _folders_in_use(repository: Repository) -> tuple[str, ...]:
+    """Return the folders that have packs, index objects or trash entries."""
+
+    def has_objects(folder: str) -> bool:
+        prefixes = (layout.in_folder(kind, folder) for kind in (layout.PACKS, layout.INDEXES, layout.TRASH))
+        return any(any(True for _ in repository.backend.list(prefix)) for prefix in prefixes)
+
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        used = list(pool.map(has_objects, layout.FOLDERS))
+    return tuple(folder for folder, is_used in zip(layout.FOLDERS, used, strict=True) if is_used)
+
+
+def _named_folders(repository: Repository) -> set[str]:
+    """Return the folders that commits name. Such a folder may have lost all its objects."""
+    commits, _ = repository.read_commits(repository.list_snapshots())
+    return {folder for commit in commits for node in commit.nodes for folder in node.folders or ()}
+
+
+def _refuse_if_damaged(preview: PruneResult) -> None:
+    if preview.problems:
+        evidence = sorted({line for problem in preview.problems for line in problem.evidence})
+        raise PruneRefusedError(count=len(evidence), evidence=evidence)

@@ -1,0 +1,399 @@
+"""The steps of one prune, which `prune.py` lists."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence, Set
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain, islice
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import StoredObject
+from cw_snapshot.storage.catalog import pins, trash
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionPolicy
+from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.errors import (
+    PruneRefusedError,
+    StoreFullError,
+    StoreNotPermittedError,
+)
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
+from cw_snapshot.storage.maintenance.merge_index import merge_indexes
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
+from cw_snapshot.storage.maintenance.prune_pace import DeletionPace
+from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, Survey, read_own_trash, scan_repository
+from cw_snapshot.storage.maintenance.repack import repack
+from cw_snapshot.storage.maintenance.usage import scan_usage
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
+from cw_snapshot.storage.write.stream_writer import WriterSizes
+
+_DELETERS = 8
+"""Number of threads that delete objects. They mostly wait for the store."""
+_REPACK_BATCH = 256
+"""How many partly unneeded packs (together up to 8 GiB) a prune handles at a time: it copies their needed
+chunks to new packs, and then marks them for deletion. A prune that is killed loses only the work on one such
+batch.
+"""
+
+
+class PruneRun:
+    """One prune of an ordinary repository. `large/` has the variants for the parts of a large one."""
+
+    _survey: Survey = staticmethod(scan_usage)
+
+    def __init__(
+        self,
+        repository: Repository,
+        options: PruneOptions,
+        sizes: WriterSizes | None,
+        log: Callable[[str], None],
+    ) -> None:
+        self._repository = repository
+        self._backend = repository.backend
+        self._options = options
+        self._sizes = sizes
+        self._log = log
+        self._result = PruneResult()
+        self._lock = threading.Lock()
+        self._trash_read_at = 0.0
+        """When the lists of objects marked for deletion (the trash) were last read, in seconds since boot."""
+
+    def run(self) -> PruneResult:
+        """Prune. If the store is too full for that, the result has the error.
+
+        :raises PruneRefusedError: something that snapshots need is damaged or missing.
+        """
+        result, options = self._result, self._options
+        try:
+            scan = self._scan(options.policy)
+        except PruneRefusedError:  # or another prune has moved it while we looked
+            scan = self._scan(options.policy)
+        result.decisions = scan.decisions
+        plan = self._plan(scan)
+        if options.dry_run:
+            result.removed = [decision.ref for decision in result.decisions if not decision.stays]
+            result.deleted, result.deleted_bytes = _total(plan.delete)
+            result.marked, result.marked_bytes = _total([*plan.mark, *_live(plan.copy)])
+            result.copied_bytes = sum(pack.needed for pack in plan.copy)
+            return result
+        if remaining := self._delete_snapshots():
+            # Some snapshots remain after all, and so does their data: the next run checks again.
+            if problems := scan.keep(self._repository, remaining, options.threads):
+                raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
+            plan = self._plan(scan)
+        if plan.delete:
+            self._log(f"freeing {len(plan.delete)} packs")
+        gone = self._delete_due(scan, plan)
+        self._delete_orphans(scan)
+        try:
+            self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
+            # Damaged entries can go: what they named was just marked again.
+            self._delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
+            self._repack(scan, plan)
+            self._retire(scan, plan)
+            if options.at_once and result.marked:
+                gone |= self._delete_repacked()
+            with suppress(StoreFullError):  # unmerged indexes work too
+                merge_indexes(self._repository, gone | _lost_packs(self._repository, scan))
+        except StoreFullError as error:
+            result.full = error
+        return result
+
+    # --- deciding ---------------------------------------------------------------------------
+
+    def _scan(self, policy: RetentionPolicy) -> RepositoryScan:
+        options = replace(self._options, policy=policy)
+        scan = scan_repository(
+            self._repository, options, log=self._log, clock=self._clock, survey=self._survey
+        )
+        self._trash_read_at = scan.began
+        return scan
+
+    def _plan(self, scan: RepositoryScan) -> PrunePlan:
+        plan = plan_prune(self._pack_infos(scan), self._limits())
+        self._result.plan = plan
+        self._result.waiting_bytes = sum(pack.size for pack in plan.waiting)
+        self._result.fresh_bytes = plan.fresh_bytes
+        return plan
+
+    def _own_entries(self, scan: RepositoryScan) -> list[TrashEntry]:
+        """Return the trash entries that this prune may delete, with the manifests that they name."""
+        return scan.entries
+
+    def _has_packs_left(self, entry: TrashEntry, left: Set[str]) -> bool:
+        """Return whether a pack of `entry` still exists, given the scanned packs that are `left`."""
+        return not entry.packs.isdisjoint(left)
+
+    def _clock(self) -> float:
+        """Return the time against which this prune measures the age of objects: normally the store's clock.
+
+        Reading that clock needs a write, so a dry run uses this machine's clock, and on a full store the time
+        of the newest object is used. A prune that deletes without waiting gets infinity, so that everything
+        is old enough.
+        """
+        if self._options.at_once:
+            return math.inf
+        if self._options.dry_run:
+            return time.time()
+        try:
+            return trash.store_clock(self._backend)
+        except StoreFullError:  # it is not earlier than that of the newest object
+            return max(found.modified for found in self._backend.list(""))
+
+    def _limits(self) -> PruneLimits:
+        return PruneLimits(
+            grace=self._options.grace.total_seconds(),
+            settled=trash.SHORTEST_GRACE.total_seconds(),
+            most_unused=self._options.most_unused,
+            at_once=self._options.at_once,
+            repack_located=self._options.repack_located or self._options.alone,
+        )
+
+    def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
+        state = self._pack_states(scan)
+        for digest, size in scan.sizes.items():
+            stored, interim = scan.indexed.get(digest, (None, False))
+            yield PackInfo(
+                digest=digest,
+                size=size,
+                age=max(0.0, scan.now - scan.modified[digest]),
+                state=state.get(digest, PackState.LIVE),
+                stored=stored,
+                needed=scan.needed.stored_in(digest),
+                interim=interim,
+                located=digest in scan.located,
+            )
+
+    def _is_due(self, entry: TrashEntry, now: float) -> bool:
+        grace = self._options.grace.total_seconds()
+        if self._options.alone:  # also what was marked while the store's clock was ahead
+            return now >= min(entry.marked, now) + grace
+        return now >= entry.marked + max(grace, entry.grace)
+
+    def _pack_states(self, scan: RepositoryScan) -> dict[str, PackState]:
+        """Return for each pack that is marked for deletion whether it may be deleted yet. Packs whose mark
+        can't be read are left out, and so get marked again.
+        """
+        state: dict[str, PackState] = {}
+        for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
+            kind = PackState.DUE if self._is_due(entry, scan.now) else PackState.MARKED
+            state.update(dict.fromkeys(entry.packs, kind))
+        return state
+
+    # --- deleting ---------------------------------------------------------------------------
+
+    def _delete_snapshots(self) -> list[SnapshotRef]:
+        """Delete the snapshots that the rules expire. Return those that could not be deleted."""
+        going = [decision.ref for decision in self._result.decisions if not decision.stays]
+        for ref in going:
+            if pins.is_pinned(self._repository, ref):  # a moment ago
+                continue
+            with self._repository.deleting(ref) as record:
+                if self._delete(ref.name):
+                    self._result.removed.append(ref)
+                else:
+                    record["outcome"] = "retained"
+        return sorted(set(going) - set(self._result.removed))
+
+    def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
+        """Delete the packs and manifests that have been marked for deletion for long enough, then the lists
+        of marks (trash entries) whose packs are all gone.
+
+        Returns the digests of the packs that are gone.
+        """
+        result = self._result
+        due = [
+            entry
+            for entry in self._own_entries(scan)
+            if entry.damage is None and self._is_due(entry, scan.now)
+        ]
+        manifests = frozenset[str]().union(*(entry.manifests for entry in due)) - scan.manifests
+        if self._options.at_once:
+            manifests |= set(self._unreferenced_manifests(scan))
+        packs = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
+        holders = {
+            pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
+        }
+        gone: set[str] = set()
+        pace = DeletionPace(scan, large=self._repository.config.large, warn=self._log)
+
+        def delete(name: str) -> None:
+            if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in packs:
+                gone.add(packs[name])
+                pace.count_deletion()
+
+        names = [*packs, *map(layout.manifest_name, manifests)]
+        _in_parallel(delete, names)
+        result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
+        count, size = _total(pack for pack in plan.delete if pack.digest in gone)
+        result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
+        if not result.interrupted and not result.retained:
+            left = scan.sizes.keys() - gone
+            for entry in due:
+                if not (entry.retired or self._has_packs_left(entry, left)):
+                    self._delete(entry.name)
+        return gone
+
+    def _delete_repacked(self) -> set[str]:
+        """Delete the packs whose needed chunks were just copied to new packs, if a second scan of the
+        repository finds the copies. Return the digests of the deleted packs.
+        """
+        scan = self._scan(RetentionPolicy())
+        plan = plan_prune(self._pack_infos(scan), self._limits())
+        gone = self._delete_due(scan, plan)
+        left = [pack for pack in plan.delete if pack.digest not in gone]
+        self._result.marked, self._result.marked_bytes = _total(left)
+        return gone
+
+    def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
+        """Return whether this prune may go on deleting: no concurrent prune has marked one of `holders` for
+        deletion, which are the digests of the packs that hold the chunks that snapshots need.
+
+        A pack that gets marked still exists for at least `trash.SHORTEST_GRACE`, so the marks are read again
+        only from time to time, not at each call.
+        """
+        with self._lock:
+            if (
+                not self._result.interrupted
+                and trash.boot_clock() - self._trash_read_at > trash.trusted_seconds()
+            ):
+                self._trash_read_at = trash.boot_clock()
+                known = {entry.name for entry in scan.entries}
+                fresh = read_own_trash(self._repository, known)
+                self._result.interrupted = any(entry.damage or entry.packs & holders for entry in fresh)
+            return not self._result.interrupted
+
+    def _delete(self, name: str) -> bool:
+        """Delete an object, and return False if the store does not permit that."""
+        try:
+            self._backend.delete(name)
+        except StoreNotPermittedError:  # an object lock, or append-only keys
+            with self._lock:
+                self._result.retained += 1
+            return False
+        return True
+
+    # --- marking ----------------------------------------------------------------------------
+
+    def _repack(self, scan: RepositoryScan, plan: PrunePlan) -> None:
+        """Copy the needed chunks to new packs, and mark the old packs for deletion. Works in batches, so that
+        a kill wastes little.
+        """
+        left = {pack.digest: pack for pack in plan.copy}
+        found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if left else ())
+        wanted = (detached(pack) for pack in found if pack.digest in left)
+        while left and (part := list(islice(wanted, min(len(left), _REPACK_BATCH)))):
+            self._log(f"copying the data that snapshots still need out of {len(left)} packs")
+            infos = [left.pop(pack.digest) for pack in part]
+            copied = repack(
+                self._repository, part, scan.needed, threads=self._options.threads, sizes=self._sizes
+            )
+            self._result.copied_bytes += copied.stored_bytes
+            self._result.problems += copied.problems
+            self._mark_for_deletion([pack for pack in _live(infos) if pack.digest in copied.packs])
+
+    def _retire(self, scan: RepositoryScan, plan: PrunePlan) -> None:
+        """Tell takes not to reuse the packs of which little is needed, and delete the earlier lists of such
+        packs that no longer name any.
+        """
+        sparse = {pack.digest for pack in plan.retire}
+        new = sparse - trash.retired_packs(scan.entries)
+        trash.retire(
+            self._backend,
+            self._repository.cipher,
+            self._options.grace,
+            sorted(new),
+            large=self._repository.config.large,
+        )
+        self._delete_if_permitted(
+            e.name for e in self._own_entries(scan) if e.retired and not e.retired & sparse
+        )
+
+    def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
+        digests = [pack.digest for pack in packs]
+        done = trash.mark_for_deletion(
+            self._backend,
+            self._repository.cipher,
+            self._options.grace,
+            digests,
+            manifests,
+            large=self._repository.config.large,
+        )
+        count, size = _total(packs[:done])
+        self._result.marked += count
+        self._result.marked_bytes += size
+
+    def _unreferenced_manifests(self, scan: RepositoryScan) -> list[str]:
+        """Return the digests of the manifests that no kept snapshot uses, that are too old to belong to a
+        running take, and that are not yet marked for deletion.
+        """
+        known = frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
+        digests = (layout.digest_of(found.name) for found in self._older_than_grace(scan, layout.MANIFESTS))
+        return [digest for digest in digests if digest is not None and digest not in known]
+
+    def _delete_orphans(self, scan: RepositoryScan) -> None:
+        """Delete the leftovers that no snapshot depends on, and that therefore need no mark: old probes and
+        hints, old locations and metadata that no kept snapshot names, and the markers (protected from
+        deletion, or bad) of snapshots that no longer exist.
+        """
+        strays = [
+            found.name
+            for prefix in (layout.PROBES, layout.HINTS, layout.LOCATIONS, layout.METADATA)
+            for found in self._older_than_grace(scan, prefix)
+            if found.name not in scan.shortcuts
+        ]
+        noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
+        noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
+        self._delete_if_permitted(
+            strays + [name for ref, name in noted if self._backend.head(ref.name) is None]
+        )
+
+    def _delete_if_permitted(self, names: Iterable[str]) -> None:
+        """Delete objects, and ignore refusals: keeping such an object does no harm."""
+
+        def delete(name: str) -> None:
+            with suppress(StoreNotPermittedError):
+                self._backend.delete(name)
+
+        _in_parallel(delete, list(names))
+
+    def _older_than_grace(self, scan: RepositoryScan, prefix: str) -> list[StoredObject]:
+        """List the objects below `prefix` that are too old to belong to a running take: older than `grace`,
+        the time that this prune allows a take to last.
+        """
+        limit = scan.now - self._options.grace.total_seconds()
+        return [found for found in self._backend.list(prefix) if found.modified <= limit]
+
+
+def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
+    if threads := min(_DELETERS, len(names)):
+        run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=threads)
+
+
+def _lost_packs(repository: Repository, scan: RepositoryScan) -> set[str]:
+    """Return the digests of the packs that are indexed but do not exist. The packs are listed again, because
+    a take may have stored and indexed some since the scan listed them.
+    """
+    lost = scan.indexed.keys() - scan.sizes.keys()
+    if lost:
+        lost.difference_update(
+            layout.digest_of(found.name) for found in repository.list_objects(layout.PACKS)
+        )
+    return lost
+
+
+def _live(packs: Iterable[PackInfo]) -> list[PackInfo]:
+    return [pack for pack in packs if pack.state is PackState.LIVE]
+
+
+def _total(packs: Iterable[PackInfo]) -> tuple[int, int]:
+    """Return the number of packs and their total size in bytes."""
+    packs = list(packs)
+    return len(packs), sum(pack.size for pack in packs)

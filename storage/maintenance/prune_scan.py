@@ -1,0 +1,169 @@
+"""What a prune reads before it decides: the trash, the packs, and what the kept snapshots need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
+from typing import Protocol
+
+import numpy as np
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy, apply_retention
+from cw_snapshot.storage.catalog.retention_candidates import load_candidates
+from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.errors import (
+    EntriesChangingError,
+    IntegrityError,
+    PruneRefusedError,
+)
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
+from cw_snapshot.storage.maintenance.prune_options import PruneOptions
+from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
+
+_MAX_LISTINGS = 32
+"""How often a prune lists a name again whose entries were replaced before it had read them."""
+
+
+class Survey(Protocol):
+    """Finds what snapshots need, as `scan_usage` does."""
+
+    def __call__(
+        self,
+        refs: Sequence[SnapshotRef],
+        packs: StoredPacks,
+        each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+        *,
+        threads: int,
+    ) -> set[SnapshotRef]: ...
+
+
+@dataclass
+class RepositoryScan:
+    """What a prune has read of a repository before it decides what to delete: the packs, the marks for
+    deletion, and what the snapshots need. None of it was read before the scan's recorded start time.
+    """
+
+    began: float
+    """When the scan began, in seconds since this machine booted (`trash.boot_clock`)."""
+    now: float
+    """When the scan began, by the store's clock."""
+    entries: list[TrashEntry]
+    decisions: list[RetentionDecision]
+    """The retention decision for each snapshot, if there are rules."""
+    survey: Survey = scan_usage
+    listed: set[SnapshotRef] = field(default_factory=set)
+    """The snapshots that a listing has shown so far."""
+    sizes: dict[str, int] = field(default_factory=dict)
+    """The size in bytes of each pack in the store, by digest."""
+    modified: dict[str, float] = field(default_factory=dict)
+    """When each pack was stored, by the store's clock."""
+    indexed: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    """For each pack in the index, the stored size of its chunks, and whether it is interim."""
+    needed: ChunkMarks = field(default_factory=ChunkMarks)
+    """The stored chunks that the kept snapshots need."""
+    located: set[str] = field(default_factory=set)
+    """Digests of the packs that a kept snapshot finds through its locations."""
+    manifests: set[str] = field(default_factory=set)
+    """Digests of the manifests of the kept snapshots."""
+    shortcuts: set[str] = field(default_factory=set)
+    """Names of the locations and metadata objects of the kept snapshots."""
+
+    def keep(self, repository: Repository, refs: Sequence[SnapshotRef], threads: int) -> list[IntegrityError]:
+        """Add what these snapshots need, and return the errors of what is damaged or missing.
+
+        If one was deleted since the listing, its name's newer entries count in its place. A publisher
+        replaces versions all the time, and its new ones need the same chain without looking for marks.
+        """
+        problems: list[IntegrityError] = []
+
+        def add(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+            if isinstance(tree, IntegrityError):
+                problems.append(tree)
+                return
+            problems.extend(tree.problems)
+            self.manifests.add(tree.node.digest)
+            self.shortcuts.update(replace(tree.node.ref, locations=tree.locations).shortcuts)
+            for use in tree.uses:
+                self.needed.add(use.pack, use.entries)
+                if use.locations:
+                    self.located.add(use.pack.digest)
+
+        marked = trash.named_packs(self.entries)
+        deleted = self.survey(refs, StoredPacks(repository, marked, self.sizes), add, threads=threads)
+        for _ in range(_MAX_LISTINGS):
+            if not deleted:
+                return problems
+            listed = {ref for name in {ref.job for ref in deleted} for ref in repository.list_snapshots(name)}
+            newer = sorted(listed - self.listed)
+            self.listed.update(newer)
+            # Their packs may be younger than our list of packs, so the store is asked for each.
+            deleted = self.survey(newer, StoredPacks(repository, marked), add, threads=threads)
+        if deleted:
+            raise EntriesChangingError(name=min(deleted).job, count=_MAX_LISTINGS)
+        return problems
+
+
+def scan_repository(
+    repository: Repository,
+    options: PruneOptions,
+    *,
+    log: Callable[[str], None],
+    clock: Callable[[], float],
+    survey: Survey = scan_usage,
+) -> RepositoryScan:
+    """Read what a prune needs to know: the marks for deletion, the commits, the list of packs, each tree's
+    manifest and locations, and the index objects.
+
+    The store's time must be read before the commits are listed. A prune deletes only data that was marked for
+    deletion long before that time. Every take that reused such data has committed by then, so its snapshot is
+    in the listing, and the data is seen to be needed.
+
+    :param clock: returns the store's time.
+    :raises PruneRefusedError: something that a kept snapshot needs can't be read.
+    """
+    began = trash.boot_clock()
+    now = clock()
+    entries = read_own_trash(repository)
+    refs = repository.list_snapshots()
+    decisions = _retention_decisions(
+        repository, [ref for ref in refs if options.job in (None, ref.job)], options.policy
+    )
+    going = {decision.ref for decision in decisions if not decision.stays} | options.ignored
+    scan = RepositoryScan(began, now, entries, decisions, survey, set(refs))
+    for found in repository.list_objects(layout.PACKS):
+        if (digest := layout.digest_of(found.name)) is not None:
+            scan.sizes[digest], scan.modified[digest] = found.size, found.modified
+    log(f"reading what data {len(refs)} snapshots need")
+    problems = scan.keep(repository, [ref for ref in refs if ref not in going], options.threads)
+    for packs in repository.iter_indexes(problems.append):
+        for pack in packs:
+            interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
+            scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim
+    if problems:
+        raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
+    return scan
+
+
+def read_own_trash(repository: Repository, known: Collection[str] = ()) -> list[TrashEntry]:
+    """Read the trash entries that concern the repository's `folders`. A view without any folder has no packs,
+    and is concerned with manifests.
+    """
+    folders = None if repository.folders is None else repository.folders or [trash.MANIFEST_FOLDER]
+    return trash.read_trash(repository.backend, repository.cipher, known, folders=folders)
+
+
+def _retention_decisions(
+    repository: Repository, refs: Sequence[SnapshotRef], policy: RetentionPolicy
+) -> list[RetentionDecision]:
+    if policy.empty:
+        return []
+
+    def refuse(error: IntegrityError) -> None:
+        raise PruneRefusedError(count=1, evidence=[error.message]) from error
+
+    return apply_retention(load_candidates(repository, refs, refuse), policy, datetime.now(timezone.utc))

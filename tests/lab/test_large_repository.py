@@ -1,0 +1,79 @@
+"""A large repository on a cluster: takes through caches and page workers, and prunes on the agents."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+
+import pytest
+
+from tests.lab.conftest import MakeLab
+from tests.support.engine import Engine, eventually
+from tests.support.lab.cache import ONE_EACH, roll_back
+from tests.support.lab.caches import cached_cluster
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+AT_ONCE = ("repo", "prune", "--alone", "--free-after", "0", "--json")
+BIG_RANK = """
+import hashlib, mmap, os, time
+memory = mmap.mmap(-1, 1100 << 20, mmap.MAP_PRIVATE)
+for _ in range(1100):
+    memory.write(os.urandom(1 << 20))
+os.symlink(hashlib.sha256(memory).hexdigest(), "before")
+while not os.path.exists("report"):
+    time.sleep(0.2)
+os.symlink(hashlib.sha256(memory).hexdigest(), "after")
+"""
+
+
+def make_large(engine: Engine, *options: str) -> None:
+    shutil.rmtree(engine.repository)
+    assert engine.ok("repo", "init", "--large", "--json", *options).json["large"]
+
+
+def folders(engine: Engine) -> set[str]:
+    return {pack.parent.name for pack in engine.repository.glob("packs/*/*")}
+
+
+@pytest.mark.quick("large-repository")
+def test_agents_prune_and_the_kept_snapshot_goes_on(
+    engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CW_SNAPSHOT_PAGE_WORKER_SIZE", "2M")
+    make_large(engine)
+    cluster = cached_cluster(engine, make_lab, nodes=2)
+    cluster.train("n1,n2", run=ONE_EACH, world=2)
+    cluster.take()
+    kept = cluster.take()["snapshot"]
+    assert len(folders(engine)) == 1, "the two trees are one group"
+    pruned = engine.ok(*AT_ONCE, "--on-agents", "--keep-last", "1").json
+    assert pruned["freed_packs"] and sum(pruned["folders_by_node"].values()) == 1
+    assert [one["snapshot"] for one in engine.ok("list", "--json").json["snapshots"]] == [kept]
+    engine.verify_all()
+    roll_back(cluster, "n1", "n2")
+
+
+@pytest.mark.slow
+def test_large_packs_a_key_and_agents_that_are_away(engine: Engine, make_lab: MakeLab, tmp_path) -> None:
+    key = tmp_path / "key"
+    key.write_bytes(bytes(range(32)))
+    engine.environment |= {"CW_SNAPSHOT_KEY_FILE": str(key), "CW_SNAPSHOT_UPLOADS": "2"}
+    make_large(engine, "--encrypt")
+    lab = cached_cluster(engine, make_lab, nodes=2, size="3G").lab
+    engine.ok("run", "--job-id", "big", "--nodes", "n1", "--", sys.executable, "-S", "-c", BIG_RANK)
+    eventually("it is ready", (engine.folder / "before").is_symlink, 120)
+    engine.ok("take", "big", "--stop")
+    assert max(pack.stat().st_size for pack in engine.repository.glob("packs/*/*")) > 256 << 20
+    assert engine.ok(*AT_ONCE, "--on-agents").json["folders_by_node"]
+    engine.ok("restore", "latest:big", "--nodes", "n2")
+    (engine.folder / "report").touch()
+    eventually("it reports", (engine.folder / "after").is_symlink, 120)
+    assert (engine.folder / "after").readlink() == (engine.folder / "before").readlink()
+
+    engine.ok("rm", "latest:big")
+    for node in ("n1", "n2"):
+        lab.kill(node)
+    pruned = engine.ok(*AT_ONCE, "--on-agents")
+    assert pruned.json["folders_by_node"] == {} and "prunes no more folders" in pruned.err
+    assert not folders(engine)
