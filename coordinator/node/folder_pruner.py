@@ -34,7 +34,9 @@ class FolderPruneFailedError(CwError):
 def answer(node: str, _settings: Settings, question: FolderPruneQuestion) -> FolderPruneAnswer:
     """Prune the folder, and return once that is done."""
     words = [sys.executable, "-I", "-m", __name__, node]
-    ended = subprocess.run(words, input=json.dumps(question), stdout=subprocess.PIPE, text=True, check=False)
+    ended = subprocess.run(
+        words, input=json.dumps(question), stdout=subprocess.PIPE, text=True, errors="replace", check=False
+    )
     if ended.returncode == 0:
         result: FolderPruneAnswer = json.loads(ended.stdout)
         return result

@@ -34,7 +34,7 @@ from cw_snapshot.storage.maintenance.usage import scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
-_DELETERS = 8
+DELETERS = 8
 """Number of threads that delete objects. They mostly wait for the store."""
 _REPACK_BATCH = 256
 """How many partly unneeded packs (together up to 8 GiB) a prune handles at a time: it copies their needed
@@ -373,7 +373,7 @@ class PruneRun:
 
 
 def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
-    if threads := min(_DELETERS, len(names)):
+    if threads := min(DELETERS, len(names)):
         run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=threads)
 
 

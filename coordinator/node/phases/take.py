@@ -258,6 +258,8 @@ class TakeParticipant(Participant):
             node, predicted = self._inspect(predictor)  # that may have taken long
         if not self._request.stop:
             refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
+        assert self._budget is not None
+        self._writer.allow_more(self._budget.spare_bytes)
         self._node = node
         self._upload = TreeUpload(node, self._writer, self._settings.threads, self._request.tree)
         container = node.container

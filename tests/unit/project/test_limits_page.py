@@ -11,6 +11,7 @@ from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator.config import input_files, node_lists, strict_yaml
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
+from cw_snapshot.coordinator.dataplane.request_limits import MOST_REQUESTS
 from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
@@ -108,6 +109,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "time of `network probe`": [network_probe_cmd._SHORTEST, network_probe_cmd._LONGEST],
         "time that probes look back": [probes.HISTORY_SECONDS],
         "routers on a traced route": [probes.MAX_HOPS],
+        "a tree's requests in flight": [MOST_REQUESTS],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
