@@ -32,6 +32,8 @@ from cw_snapshot.coordinator.protocol.barrier import (
     RunPhase,
     Vote,
 )
+from cw_snapshot.coordinator.protocol.messages.records import WriteStatsJson
+from cw_snapshot.coordinator.protocol.messages.take import PredictionJson
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
@@ -39,6 +41,31 @@ from cw_snapshot.coordinator.protocol.wire import service
 _NICS = 8
 _CLAIM = 64
 """The chunks in one claim."""
+_TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
+    Phase.OPEN: {
+        "predicted": dict.fromkeys(PredictionJson.__annotations__, 0),
+        "findings": [],
+        "processes": 1,
+        "record": None,
+        "original": {"pid": 1, "starttime": 0, "boot": ""},
+    },
+    Phase.SHADOW: {"without_shadow": []},
+    Phase.PAGES: {
+        "manifest": "",
+        "size": 0,
+        "index": None,
+        "stats": dict.fromkeys(WriteStatsJson.__annotations__, 0),
+        "extra_memory_bytes": 0,
+        "seconds": 0,
+    },
+}
+"""The least that the coordinator accepts as the result of each phase; also in the next table."""
+_RESTORE_RESULTS: dict[Phase, dict[str, Any]] = {
+    Phase.PLAN: {"findings": [], "files": []},
+    Phase.PAGES: {"poured_bytes": 0},
+    Phase.GO: {"pid": 1},
+    Phase.COMPLETE: {"notes": [], "log": "", "init": 1},
+}
 
 
 @dataclass(frozen=True)
@@ -111,7 +138,9 @@ class Agents:
                         yield sent
                     reactions += member.done(reaction.phase)
                 elif isinstance(reaction, Vote):
-                    result = self._behaviour.results.get(phase, {}) if takes else {}
+                    result = _RESTORE_RESULTS.get(phase, {})
+                    if takes:
+                        result = _TAKE_RESULTS.get(phase, {}) | self._behaviour.results.get(phase, {})
                     told = json.dumps(result | heard if phase is Phase.GO else result)
                     vote = wire.Vote(epoch=reaction.epoch, phase=reaction.phase, yes=reaction.yes, json=told)
                     yield wire.FromNode(vote=vote)

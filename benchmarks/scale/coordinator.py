@@ -90,9 +90,10 @@ def store_tree(folder: Path, chunks: int) -> SimulatedAgents:
     with TreeWriter(repository, ClaimedChunks(), threads=1, memory=128 << 20) as writer:
         writer.add_stream("pages/1", _SinglePages(chunks), "1")
         ref = asdict(writer.finish(_METADATA))
+    del ref["folders"]  # only a large repository has them
     pages = {"manifest": ref.pop("digest"), **ref, "stats": asdict(writer.stats), "packs_exist": True}
     results: dict[str, dict[str, Any]] = {
-        Phase.OPEN: {"findings": [], "processes": 1, "record": {"id": JOB, "command": ["train"]}},
+        Phase.OPEN: {"record": {"id": JOB, "command": ["train"]}},
         Phase.GO: {"times": {"went": 0.1}},
         Phase.PAGES: {**pages, "sample": os.urandom(64).hex()},
     }
