@@ -32,7 +32,7 @@ CHUNKS = NODE_GB * 1e9 / MAX_NEW_AVERAGE
 STORED_GB = STORED_SHARE * NODE_GB
 PACK_BYTES = {"ordinary": WriterSizes.pack_target, "large": LARGEST_PACK_TARGET}
 PACK_CHUNKS = {"ordinary": SMALL_PACK_CHUNKS, "large": LARGE_PACK_CHUNKS}
-PARTS = {"s3", "locations", "coordinator", "large_repository"}
+PARTS = {"s3", "locations", "coordinator", "maintenance", "large_repository"}
 """The parts whose costs the calculation needs."""
 
 
@@ -79,13 +79,15 @@ def table(costs: Sequence[Cost]) -> list[list[str]]:
             line(f"{command}, coordinator: processor time", _seconds, per_node=each(coordinator, "cpu")),
             line("… memory", _bytes, per_node=each(coordinator, "memory")),
         ]
+    few, many = sorted((cost for cost in costs if cost.name == "prune"), key=lambda cost: cost.count)
+    bytes_a_pack = (many.memory - few.memory) / (many.count - few.count)
     for kind, size in PACK_BYTES.items():
         work = f"prune, packs of {PACK_CHUNKS[kind]} chunks"
         packs = STORED_GB * 1e9 / size
         per_node = {
             "trash that a node reads": (_bytes, MARKED * packs * MARK_BYTES),
             "one prune process: processor time": (_seconds, (KEPT + MARKED) * packs * each(work, "cpu")),
-            "… memory, at most": (_bytes, (KEPT + MARKED) * packs * each(work, "memory")),
+            "… memory, besides that for a group": (_bytes, (KEPT + MARKED) * packs * bytes_a_pack),
             "… its deletes of one hour": (_seconds, TAKES_AN_HOUR * packs * DELETE_SECONDS / DELETERS),
         }
         # In a large repository, each of these concerns one folder, which has one group's packs.

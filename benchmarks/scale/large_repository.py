@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import tempfile
 import time
-import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -124,10 +123,6 @@ def _prune_cost(root: Path, packs: int, chunks: int) -> Cost:
     invented = _Invented.make(root / f"{packs}-of-{chunks}", 1, packs, chunks, large=True)
     with measured(f"prune, packs of {chunks} chunks", "pack", _SNAPSHOTS * packs) as cost:
         invented.prune_first_node()
-    tracemalloc.start()
-    invented.prune_first_node()
-    cost.memory = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
     return cost
 
 

@@ -72,7 +72,7 @@ def _serve(folder: Path, address: str, parent: Connection) -> None:
     with (
         patch.object(agent, "_WATCH_INTERVAL", timedelta(seconds=2)),
         patch.object(server, "recover_dead_operations"),
-        patch.object(one.workers, "warm"),
+        patch.object(one.workers, "keep_ready"),
     ):
         serving = server.serve(one, address, _identity(folder, _NODE), lambda: parent.send(None))
         parent.poll(None)

@@ -6,14 +6,14 @@ from typing import get_args, get_origin
 import pytest
 
 from cw_snapshot.coordinator.node import topics as routing
-from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
+from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, prune, same_step, topics
 from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check, type_arguments
 
 
 def declared_types():
     """Return the types of question and answer for each declared topic."""
     types = {}
-    for module in (checkup, containers, probes, same_step, topics):
+    for module in (checkup, containers, probes, prune, same_step, topics):
         for topic in vars(module).values():
             if isinstance(topic, topics.Topic):
                 types[topic] = type_arguments(topic)
