@@ -78,7 +78,7 @@ class Scene:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         self.node = Node("n1", Settings(state_dir=folder))
-        monkeypatch.setattr(self.node.workers, "keep_ready", lambda *_: None)
+        monkeypatch.setattr(self.node.workers, "keep_ready", lambda *_, **__: None)
         monkeypatch.setattr(server, "recover_dead_operations", list)
         serving = server.serve(self.node, f"127.0.0.1:{port}", theirs, lambda: None)
         held.callback(lambda: serving.stop(None).wait())

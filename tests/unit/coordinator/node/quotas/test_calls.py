@@ -53,7 +53,7 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     agent = Stopping("n1", Settings(state_dir=tmp_path))
-    monkeypatch.setattr(agent.workers, "keep_ready", lambda *_: None)
+    monkeypatch.setattr(agent.workers, "keep_ready", lambda *_, **__: None)
     serving = server.serve(agent, address, node, lambda: None)
     options = [("grpc.ssl_target_name_override", "n1"), ("grpc.enable_http_proxy", 0)]
     with grpc.secure_channel(address, lead.client(), options) as channel, ThreadPoolExecutor(99) as pool:
