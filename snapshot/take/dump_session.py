@@ -43,6 +43,7 @@ class DumpSession:
     def __init__(self, session: CriuSession, hold: socket.socket) -> None:
         self._session = session
         self._hold = hold
+        self._may_have_attached = False
 
     @classmethod
     def start(
@@ -114,6 +115,7 @@ class DumpSession:
 
     def freeze(self, limit: timedelta) -> None:
         """Let criu attach to every thread of the tree with ptrace. It dumps nothing yet."""
+        self._may_have_attached = True
         self._session.answer(True)
         self._session.run_until("query-ext-files", limit)
 
@@ -179,7 +181,7 @@ class DumpSession:
 
         :param limit: criu is killed after this time, which may harm the job.
         :param refuse: called before we kill criu; it raises if the guard is already cleaning up in our place.
-        :raises CriuDiedError: criu died or had to be killed.
+        :raises CriuDiedError: criu died or had to be killed, after :meth:`freeze`.
         """
         with suppress(OSError):
             self._hold.shutdown(socket.SHUT_WR)  # the exit hook may be holding the tasks
@@ -189,7 +191,9 @@ class DumpSession:
         except CwError as error:
             refuse()
             self._session.kill()
-            raise error if isinstance(error, CriuDiedError) else self._session.death() from error
+            # An earlier death has harmed nothing, and must not hide its cause: criu dies with the job.
+            if self._may_have_attached:
+                raise error if isinstance(error, CriuDiedError) else self._session.death() from error
 
     def close(self) -> None:
         """Close our sockets to criu and to our plugin in it, and reap criu."""

@@ -78,6 +78,7 @@ const Variant kVariants[] = {
     ANY_VERSION(cuMemUnmap),
     ANY_VERSION(cuMemcpyDtoH),
     ANY_VERSION(cuMemcpyHtoD),
+    ANY_VERSION(cuMemsetD8Async),
     ANY_VERSION(cuMulticastAddDevice),
     ANY_VERSION(cuMulticastBindMem),
     ANY_VERSION(cuMulticastGetGranularity),
