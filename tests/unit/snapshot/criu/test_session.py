@@ -25,7 +25,9 @@ def test_giving_up_fails(tmp_path: Path, dies: bool) -> None:
         if dies:
             theirs.close()
         with socket.socket(socket.AF_UNIX) as hold, pytest.raises(CriuDiedError) as caught:
-            DumpSession(session, hold).abort(SHORT, lambda: None)
+            dump = DumpSession(session, hold)
+            dump._may_have_attached = True  # as after `freeze`
+            dump.abort(SHORT, lambda: None)
         assert caught.value.exit_code == 10
         assert session.died
         assert process.wait(10) == -9
