@@ -26,7 +26,7 @@ def note_retry() -> None:
     _current.retried = True
 
 
-class TimedWindow(RequestWindow):
+class TimedRequestWindow(RequestWindow):
     """A `RequestWindow` that times requests by the machine's clock. `request` is thread-safe."""
 
     def __init__(self, most: int, first: int = 0) -> None:

@@ -34,7 +34,7 @@ _SLOW_SECONDS = 10
 """If the first requests take this long, fewer are tried before more. The largest pack takes S3 about 3 s."""
 
 
-class BegunRequest(NamedTuple):
+class RequestStart(NamedTuple):
     """What `RequestWindow.end` must know of a request's start."""
 
     time: float
@@ -95,13 +95,13 @@ class RequestWindow:
         self._descending = False
         self._growth = _GROWTH
 
-    def begin(self, now: float) -> BegunRequest:
+    def begin(self, now: float) -> RequestStart:
         """Note that a request starts."""
         self._advance(now)
         self._in_flight += 1
-        return BegunRequest(now, self._request_seconds)
+        return RequestStart(now, self._request_seconds)
 
-    def end(self, request: BegunRequest, nbytes: int, now: float, *, retried: bool = False) -> None:
+    def end(self, request: RequestStart, nbytes: int, now: float, *, retried: bool = False) -> None:
         """Note that a request has carried `nbytes`, and adjust `size`."""
         self._advance(now)
         self._in_flight -= 1

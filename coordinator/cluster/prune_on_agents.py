@@ -29,7 +29,7 @@ _TRIES = 2
 """On how many agents a folder is tried. More would let one bad folder use up all agents."""
 
 
-class AgentPruner:
+class FolderPruneDispatcher:
     """A `FolderPruner` that uses the cluster's agents.
 
     :param url: the repository's address, as the agents shall open it.

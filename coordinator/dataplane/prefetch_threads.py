@@ -25,7 +25,7 @@ _SAMPLES, _SAMPLE_SECONDS = 3, 0.0005
 
 
 @dataclass(frozen=True)
-class CpuSupply:
+class CpuAvailability:
     """The CPUs that this process may use, and the demand of others."""
 
     online: int
@@ -43,14 +43,14 @@ class CpuSupply:
         return max(0, math.floor(min(free, self.quota)) - 1)
 
 
-def read_cpu_supply() -> CpuSupply:
+def read_cpu_supply() -> CpuAvailability:
     runnable = []
     for _ in range(_SAMPLES):
         time.sleep(_SAMPLE_SECONDS)
         runnable.append(int((procfs.PROC / "loadavg").read_text().split()[3].partition("/")[0]))
     allowed = len(os.sched_getaffinity(0))
     quota = cgroups.cpu_quota(cgroups.folders([os.getpid()], "cpu"))
-    return CpuSupply(os.cpu_count() or allowed, allowed, quota, max(0, min(runnable) - 1))
+    return CpuAvailability(os.cpu_count() or allowed, allowed, quota, max(0, min(runnable) - 1))
 
 
 def is_remote(backend: Backend) -> bool:

@@ -39,7 +39,7 @@ def request_limits(settings: Settings, processes: int = 1) -> RequestLimits:
     return RequestLimits(max(usual, most // processes), usual)
 
 
-class RestoreMemory(NamedTuple):
+class RestoreMemoryBudget(NamedTuple):
     """The most bytes that a restore holds besides the tree."""
 
     prefetch: int
@@ -48,7 +48,7 @@ class RestoreMemory(NamedTuple):
     """For page workers and the buffers of reads. The link decides how much of it is used."""
 
 
-def restore_memory(settings: Settings, headroom: int, tree: int) -> RestoreMemory:
+def restore_memory(settings: Settings, headroom: int, tree: int) -> RestoreMemoryBudget:
     """Return a restore's budgets, each at most a quarter of the free memory.
 
     :param headroom: the bytes that are free in the machine and in our cgroups.
@@ -56,5 +56,5 @@ def restore_memory(settings: Settings, headroom: int, tree: int) -> RestoreMemor
     """
     prefetch = min(headroom // _PARTS, settings.limit_memory or _PREFETCH_MEMORY)
     if settings.limit_memory:
-        return RestoreMemory(prefetch, prefetch)
-    return RestoreMemory(prefetch, max(prefetch, (headroom - tree) // _PARTS))
+        return RestoreMemoryBudget(prefetch, prefetch)
+    return RestoreMemoryBudget(prefetch, max(prefetch, (headroom - tree) // _PARTS))

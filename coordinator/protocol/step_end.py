@@ -18,8 +18,8 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
     RankStatus,
-    SeekEndReply,
-    SeekReply,
+    StepEndOrders,
+    StepEndOutcome,
 )
 from cw_snapshot.coordinator.protocol.quiesce import raise_targets, unreached_targets
 
@@ -63,7 +63,7 @@ class StepEndSearch:
             return _ended(seeking, why)
         each = iter(self._orders(ranks, behind))
         return {
-            name: SeekReply(step="seek", values=[next(each) for _ in own["ranks"]])
+            name: StepEndOrders(step="seek", values=[next(each) for _ in own["ranks"]])
             for name, own in seeking.items()
         }
 
@@ -105,7 +105,7 @@ class StepEndSearch:
 
 
 def _ended(participants: Iterable[str], why: Sequence[str]) -> dict[str, QuiesceReply]:
-    return dict.fromkeys(participants, SeekEndReply(step="sought", why=first_lines(why, _MAX_REASONS)))
+    return dict.fromkeys(participants, StepEndOutcome(step="sought", why=first_lines(why, _MAX_REASONS)))
 
 
 def _stands(rank: RankStatus) -> bool:

@@ -243,7 +243,7 @@ def contexts() -> list[GpuContext]:
     return list(found.values())
 
 
-class RunningInventory:
+class OpenNvmlInventory:
     """Reads the GPUs while a job is paused, from an NVML that was started before: each run of nvidia-smi
     would initialize NVML anew. If NVML is missing, fails or hangs, nvidia-smi is asked after all, so no check
     is left out.

@@ -10,7 +10,7 @@ from typing import Any
 from cw_snapshot.snapshot.gpu import access, monitors
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import GpuDevice, RunningInventory
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice, OpenNvmlInventory
 from cw_snapshot.snapshot.kernel.access.roots import Root, pid_inside
 from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -34,7 +34,7 @@ class TargetGpus:
     def __init__(self, log: Path, root: Root) -> None:
         self._log = log
         self._root = root
-        self._inventory = RunningInventory()
+        self._inventory = OpenNvmlInventory()
         self._allowed: set[str] | None = None
         """The UUIDs of the GPUs that the tree may open."""
         self._gpu: CudaBackend | None = None

@@ -119,8 +119,8 @@ class GpuTreeTake(TreeTake):
     """The exit of cw-gpu after the pause. Its workers take long to release their contexts and arenas."""
 
     @cached_property
-    def _inventory(self) -> gpu_inventory.RunningInventory:
-        return gpu_inventory.RunningInventory()
+    def _inventory(self) -> gpu_inventory.OpenNvmlInventory:
+        return gpu_inventory.OpenNvmlInventory()
 
     @cached_property
     def _monitors(self) -> TreeMonitors:

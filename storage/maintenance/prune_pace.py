@@ -32,7 +32,7 @@ def falling_behind(seconds_for_an_hour: float, *, large: bool, on_agents: bool =
     )
 
 
-class DeletionPace:
+class DeletionRateMeter:
     """Measures the speed of one prune. Create it when the deleting begins. Thread-safe.
 
     :param warn: called as soon as an ordinary repository's prune is seen to fall behind, because such a

@@ -26,9 +26,14 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
-from cw_snapshot.storage.maintenance.prune_pace import DeletionPace
+from cw_snapshot.storage.maintenance.prune_pace import DeletionRateMeter
 from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
-from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, Survey, read_own_trash, scan_repository
+from cw_snapshot.storage.maintenance.prune_scan import (
+    RepositoryScan,
+    UsageScanner,
+    read_own_trash,
+    scan_repository,
+)
 from cw_snapshot.storage.maintenance.repack import repack
 from cw_snapshot.storage.maintenance.usage import scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
@@ -46,7 +51,7 @@ batch.
 class PruneRun:
     """One prune of an ordinary repository. `large/` has the variants for the parts of a large one."""
 
-    _survey: Survey = staticmethod(scan_usage)
+    _survey: UsageScanner = staticmethod(scan_usage)
 
     def __init__(
         self,
@@ -222,7 +227,7 @@ class PruneRun:
             pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
         }
         gone: set[str] = set()
-        pace = DeletionPace(scan, large=self._repository.config.large, warn=self._log)
+        pace = DeletionRateMeter(scan, large=self._repository.config.large, warn=self._log)
 
         def delete(name: str) -> None:
             if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in packs:

@@ -29,7 +29,7 @@ _MAX_LISTINGS = 32
 """How often a prune lists a name again whose entries were replaced before it had read them."""
 
 
-class Survey(Protocol):
+class UsageScanner(Protocol):
     """Finds what snapshots need, as `scan_usage` does."""
 
     def __call__(
@@ -55,7 +55,7 @@ class RepositoryScan:
     entries: list[TrashEntry]
     decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
-    survey: Survey = scan_usage
+    survey: UsageScanner = scan_usage
     listed: set[SnapshotRef] = field(default_factory=set)
     """The snapshots that a listing has shown so far."""
     sizes: dict[str, int] = field(default_factory=dict)
@@ -114,7 +114,7 @@ def scan_repository(
     *,
     log: Callable[[str], None],
     clock: Callable[[], float],
-    survey: Survey = scan_usage,
+    survey: UsageScanner = scan_usage,
 ) -> RepositoryScan:
     """Read what a prune needs to know: the marks for deletion, the commits, the list of packs, each tree's
     manifest and locations, and the index objects.

@@ -54,7 +54,7 @@ from cw_snapshot.storage.read.read_plan import (
     plan_reads,
     wanted_chunks,
 )
-from cw_snapshot.storage.request_pool import TimedWindow
+from cw_snapshot.storage.request_pool import TimedRequestWindow
 
 MAX_FILE_SIZE = 256 << 20
 """Largest file that `read_file` returns, in bytes."""
@@ -247,7 +247,7 @@ class TreeReader:
         longest = max((read.length for read in reads), default=0)
         rooms: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
         fetchers = max(threads, _MIN_FETCHERS)
-        window = TimedWindow(
+        window = TimedRequestWindow(
             max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
         )
 

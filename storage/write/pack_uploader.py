@@ -22,7 +22,7 @@ from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import Frames, PackBuilder
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
-from cw_snapshot.storage.request_pool import RequestPool, TimedWindow
+from cw_snapshot.storage.request_pool import RequestPool, TimedRequestWindow
 from cw_snapshot.storage.write.batches import Buffer
 
 _SLOW_UPLOAD_SECONDS = 1.0
@@ -97,7 +97,7 @@ class PackUploader:
         """When each pack that is not durable yet was closed, oldest first."""
         self._pending_bytes = 0
         self._backlog = backlog
-        self._window = TimedWindow(uploaders, first_uploaders)
+        self._window = TimedRequestWindow(uploaders, first_uploaders)
         self._threads = RequestPool(self._window, "cw-upload", worker_init)
 
     def append(self, lane: str, frames: Frames, placed: Callable[[], None] = lambda: None) -> None:

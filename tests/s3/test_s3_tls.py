@@ -30,7 +30,7 @@ from cw_snapshot.storage.pipeline import WorkQueue
 from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
 from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
-from cw_snapshot.storage.request_pool import TimedWindow
+from cw_snapshot.storage.request_pool import TimedRequestWindow
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.writer import TreeWriter
 from tests.support.s3.memory_store import MemoryStore, Request, memory_store
@@ -218,7 +218,7 @@ def test_the_window_learns_that_the_server_has_refused_a_request(server: MemoryS
         monkeypatch.undo()
         request.send_error(503)
 
-    store, window = open_s3(server.url), TimedWindow(8, 8)
+    store, window = open_s3(server.url), TimedRequestWindow(8, 8)
     with pytest.MonkeyPatch.context() as monkeypatch, patch.object(window, "end") as end:
         monkeypatch.setattr(Request, "do_HEAD", refuse_once)
         for _ in range(2):

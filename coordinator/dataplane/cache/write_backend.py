@@ -18,7 +18,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.pages import Bytes
-from cw_snapshot.storage.request_pool import RequestPool, TimedWindow
+from cw_snapshot.storage.request_pool import RequestPool, TimedRequestWindow
 
 _POLL_SECONDS = 0.1
 
@@ -52,7 +52,7 @@ class WriteBehindBackend(ForwardingBackend):
         self.entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
-        self._window = TimedWindow(uploads, first_uploads)
+        self._window = TimedRequestWindow(uploads, first_uploads)
         self._pool = RequestPool(self._window, "cw-behind", yield_to_job)
         self._uploads: dict[Future[None], int] = {}
         self._failures: list[Exception] = []

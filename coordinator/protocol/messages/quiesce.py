@@ -67,7 +67,7 @@ class RankStatus(TypedDict):
     """Only from a process with the hook of `--between-steps`, after its first step."""
 
 
-class SeekReport(TypedDict):
+class StepEndReport(TypedDict):
     wanted: bool
     """The node's tree was started with `--between-steps`."""
     ranks: list[RankStatus]
@@ -104,7 +104,7 @@ class QuiesceReport(TypedDict, total=False):
     """The result of the NIC test (step `probe`): for each of the node's groups of ranks, the NICs over which
     it has reached the group that it was told to connect to.
     """
-    seeking: SeekReport
+    seeking: StepEndReport
     """In the rounds that search for the end of a step. They follow the choice of NICs."""
 
 
@@ -159,16 +159,16 @@ class FailureReply(TypedDict):
     why: list[str]
 
 
-class SeekReply(TypedDict):
+class StepEndOrders(TypedDict):
     step: Literal["seek"]
     values: Sequence[Mapping[str, int]]
     """Each process is to stop at the next end of a step. With `pass`, it first leaves that step's end."""
 
 
-class SeekEndReply(TypedDict):
+class StepEndOutcome(TypedDict):
     step: Literal["sought"]
     why: list[str]
     """Why the job is cut wherever it is; empty if all ranks stand at the end of a step."""
 
 
-QuiesceReply = ProbeReply | BindReply | SeekReply | SeekEndReply | RankReply | FailureReply
+QuiesceReply = ProbeReply | BindReply | StepEndOrders | StepEndOutcome | RankReply | FailureReply

@@ -21,7 +21,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.storage.errors import FolderNotPrunedError, SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.prune_on_agents import AgentPruner
+    from cw_snapshot.coordinator.cluster.prune_on_agents import FolderPruneDispatcher
     from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.catalog.retention import RetentionPolicy
     from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult
@@ -256,17 +256,19 @@ def _check_combination(options: PruneOptions, *, scheduled: bool) -> None:
         raise UsageError(what="--folder frees only packs, so it does not go with --keep or --scheduled")
 
 
-def _agents(context: CommandContext, repository: Repository, *, required: bool) -> AgentPruner | None:
+def _agents(
+    context: CommandContext, repository: Repository, *, required: bool
+) -> FolderPruneDispatcher | None:
     """Return what prunes folders on the agents. Unless that is `required`, return None where it can't be."""
     possible = repository.config.large and context.settings.cluster is not None and not context.own_repository
     if not (required or possible):
         return None
     if not repository.config.large:
         raise UsageError(what="--on-agents needs a repository that was created with `repo init --large`")
-    from cw_snapshot.coordinator.cluster.prune_on_agents import AgentPruner
+    from cw_snapshot.coordinator.cluster.prune_on_agents import FolderPruneDispatcher
     from cw_snapshot.coordinator.config.open_repository import repository_url
 
-    return AgentPruner(context.cluster(), repository, repository_url(context.settings), note)
+    return FolderPruneDispatcher(context.cluster(), repository, repository_url(context.settings), note)
 
 
 def _note_problems(result: PruneResult, *, versioned: bool) -> None:

@@ -54,8 +54,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> fake_gpu.Machine
 
 
 @pytest.fixture
-def running(machine: fake_gpu.Machine) -> Iterator[inventory.RunningInventory]:
-    with closing(inventory.RunningInventory()) as made:
+def running(machine: fake_gpu.Machine) -> Iterator[inventory.OpenNvmlInventory]:
+    with closing(inventory.OpenNvmlInventory()) as made:
         made.start()
         yield made
 
@@ -64,7 +64,7 @@ def running(machine: fake_gpu.Machine) -> Iterator[inventory.RunningInventory]:
 @pytest.mark.parametrize("how", [{}, {"needs_reset": 1}, {"lost": 1}])
 def test_nvml_says_what_nvidia_smi_says(
     machine: fake_gpu.Machine,
-    running: inventory.RunningInventory,
+    running: inventory.OpenNvmlInventory,
     monkeypatch: pytest.MonkeyPatch,
     how: dict[str, int],
 ) -> None:
@@ -84,7 +84,7 @@ def test_nvml_says_what_nvidia_smi_says(
 @pytest.mark.parametrize("hangs", [False, True])
 def test_nvidia_smi_is_asked_if_nvml_gives_no_answer(
     machine: fake_gpu.Machine,
-    running: inventory.RunningInventory,
+    running: inventory.OpenNvmlInventory,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     hangs: bool,

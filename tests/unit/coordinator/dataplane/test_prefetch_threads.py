@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.dataplane.prefetch_threads import CpuSupply, prefetch_threads
+from cw_snapshot.coordinator.dataplane.prefetch_threads import CpuAvailability, prefetch_threads
 from cw_snapshot.snapshot.kernel import cgroups, mounts
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from tests.support.storage.doubles import MemoryBackend
@@ -27,7 +27,7 @@ from tests.support.storage.doubles import MemoryBackend
     ],
 )
 def test_idle_cores(online: int, allowed: int, quota: float, other_tasks: int, idle: int) -> None:
-    assert CpuSupply(online, allowed, quota, other_tasks).idle == idle
+    assert CpuAvailability(online, allowed, quota, other_tasks).idle == idle
 
 
 @pytest.mark.parametrize(
