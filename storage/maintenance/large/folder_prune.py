@@ -29,18 +29,56 @@ restored training may delete a commit and create it again.
 """
 
 
-class FolderView(Repository):
+class FooterReadingView(Repository):
+    """Some folders of a large repository, or all. Their index also has the old packs that no index object
+    lists.
+    """
+
+    def __init__(self, repository: Repository, folders: frozenset[str] | None) -> None:
+        super().__init__(repository.backend, repository.config)
+        self.folders = folders
+        self._settled_before = -math.inf
+        """A time by the store's clock. A prune leaves packs alone that were stored later."""
+        self._footers: dict[str, IndexedPack] = {}
+
+    def set_clock(self, now: float, options: PruneOptions) -> None:
+        """Decide which packs are old, given the time at which a scan with these options begins."""
+        self._settled_before = now - min(options.grace, trash.SHORTEST_GRACE).total_seconds()
+
+    def iter_indexes(
+        self,
+        on_damage: OnDamage,
+        select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
+        batch_bytes: float = INDEX_BATCH,
+    ) -> Iterator[list[IndexedPack]]:
+        """Yield the packs of the folders' index objects, and then the old packs that those lack.
+
+        Such a pack is of a dead take, or of an older release, or its index object was lost. A chunk that a
+        folder seems to lack may be in another folder, so only the pack's footer shows whether it is needed.
+        """
+        indexed: set[str] = set()
+        for packs in super().iter_indexes(on_damage, select, batch_bytes):
+            indexed.update(pack.digest for pack in packs)
+            yield packs
+        sizes = {
+            digest: found.size
+            for found in self.list_objects(layout.PACKS)
+            if (digest := layout.digest_of(found.name)) and digest not in indexed
+            if found.modified <= self._settled_before
+        }
+        read, _ = self.read_footers({digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()})
+        self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
+        yield select([self._footers[digest] for digest in sizes if digest in self._footers])
+
+
+class FolderView(FooterReadingView):
     """One folder of a large repository, and of each commit the trees that may rely on that folder."""
 
     def __init__(self, repository: Repository, folder: str, commits: CommitCache) -> None:
-        super().__init__(repository.backend, repository.config)
+        super().__init__(repository, frozenset([folder]))
         self.folder = folder
-        self.folders = frozenset([folder])
-        self.settled_before = -math.inf
-        """A time by the store's clock. The prune leaves packs alone that were stored later."""
         self._commits = commits
         self._listed: dict[SnapshotRef, StoredObject] = {}
-        self._footers: dict[str, IndexedPack] = {}
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
         listed = self._list_commits(job)
@@ -55,31 +93,6 @@ class FolderView(Repository):
         nodes = [node for node in commit.nodes if node.folders is None or self.folder in node.folders]
         return replace(commit, nodes=tuple(nodes))
 
-    def iter_indexes(
-        self,
-        on_damage: OnDamage,
-        select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
-        batch_bytes: float = INDEX_BATCH,
-    ) -> Iterator[list[IndexedPack]]:
-        """Yield the packs of the folder's index objects, and then the old packs that those lack.
-
-        Such a pack is of a dead take, or of an older release, or its index object was lost. A chunk that this
-        folder seems to lack may be in another folder, so only the pack's footer shows whether it is needed.
-        """
-        indexed: set[str] = set()
-        for packs in super().iter_indexes(on_damage, select, batch_bytes):
-            indexed.update(pack.digest for pack in packs)
-            yield packs
-        sizes = {
-            digest: found.size
-            for found in self.list_objects(layout.PACKS)
-            if (digest := layout.digest_of(found.name)) and digest not in indexed
-            if found.modified <= self.settled_before
-        }
-        read, _ = self.read_footers({digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()})
-        self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
-        yield select([self._footers[digest] for digest in sizes if digest in self._footers])
-
 
 class FolderPrune(PruneRun):
     """The prune of one folder's packs, index objects and trash entries."""
@@ -90,7 +103,7 @@ class FolderPrune(PruneRun):
 
     def _clock(self) -> float:
         now = super()._clock()
-        self._view.settled_before = now - min(self._options.grace, trash.SHORTEST_GRACE).total_seconds()
+        self._view.set_clock(now, self._options)
         return now
 
     def _own_entries(self, scan: RepositoryScan) -> list[TrashEntry]:

@@ -13,6 +13,7 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import FolderNotPrunedError, PruneRefusedError
 from cw_snapshot.storage.maintenance.large.catalog_prune import CatalogPrune
 from cw_snapshot.storage.maintenance.large.folder_prune import CommitCache, FolderPrune, FolderView
+from cw_snapshot.storage.maintenance.large.spread_trees import check_spread_trees
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
@@ -41,10 +42,9 @@ def prune_large(
         preview = CatalogPrune(repository, replace(options, dry_run=True), lambda _: None).run()
         if options.dry_run or preview.removed:
             # As in an ordinary repository, no snapshot goes while one that the rules keep is damaged.
-            folders = tuple(sorted({*in_use, *_named_folders(repository)}))
-            ignored = frozenset(preview.removed)
-            preview.add(pruner(replace(for_folders, folders=folders, dry_run=True, ignored=ignored)))
-            _refuse_if_damaged(preview)
+            preview.add(
+                _dry_run(repository, replace(for_folders, ignored=frozenset(preview.removed)), pruner)
+            )
         if options.dry_run:
             return preview
     result = CatalogPrune(repository, options, log).run()
@@ -63,10 +63,40 @@ def prune_folders(
         if not options.dry_run:
             log(f"pruning folder {folder} ({number} of {len(folders)})")
         try:
-            total.add(FolderPrune(FolderView(repository, folder, commits), options, sizes).run())
+            view = FolderView(repository, folder, commits)
+            result = FolderPrune(view, options, sizes).run()
+            if options.ignored:
+                _check_trees_that_begin_in(view, options)
+            total.add(result)
         except PruneRefusedError as error:
             total.problems.append(FolderNotPrunedError(folder=folder, evidence=error.evidence))
     return total
+
+
+def _dry_run(repository: Repository, options: PruneOptions, pruner: FolderPruner) -> PruneResult:
+    """Return what a prune of all folders would do without the snapshots in `options.ignored`.
+
+    :raises PruneRefusedError: one of the other snapshots is damaged.
+    """
+    commits, _ = repository.read_commits(repository.list_snapshots())
+    # A folder that commits name may have lost all its objects.
+    named = {folder for commit in commits for node in commit.nodes for folder in node.folders or ()}
+    result = pruner(replace(options, folders=tuple(sorted(named.union(options.folders or ()))), dry_run=True))
+    if result.problems:
+        evidence = sorted({line for problem in result.problems for line in problem.evidence})
+        raise PruneRefusedError(count=len(evidence), evidence=evidence)
+    if options.ignored:
+        # Trees without folders are checked here, because their search grows with the repository.
+        check_spread_trees(repository, commits, lambda folders: folders is None, options)
+    return result
+
+
+def _check_trees_that_begin_in(view: FolderView, options: PruneOptions) -> None:
+    """Check the trees of several folders whose first folder is this view's. So each tree is checked once, and
+    the agents share that work.
+    """
+    commits, _ = view.read_commits(view.list_snapshots())
+    check_spread_trees(view, commits, lambda folders: min(folders or [""]) == view.folder, options)
 
 
 def _folders_in_use(repository: Repository) -> tuple[str, ...]:
@@ -79,15 +109,3 @@ def _folders_in_use(repository: Repository) -> tuple[str, ...]:
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         used = list(pool.map(has_objects, layout.FOLDERS))
     return tuple(folder for folder, is_used in zip(layout.FOLDERS, used, strict=True) if is_used)
-
-
-def _named_folders(repository: Repository) -> set[str]:
-    """Return the folders that commits name. Such a folder may have lost all its objects."""
-    commits, _ = repository.read_commits(repository.list_snapshots())
-    return {folder for commit in commits for node in commit.nodes for folder in node.folders or ()}
-
-
-def _refuse_if_damaged(preview: PruneResult) -> None:
-    if preview.problems:
-        evidence = sorted({line for problem in preview.problems for line in problem.evidence})
-        raise PruneRefusedError(count=len(evidence), evidence=evidence)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -9,11 +11,14 @@ import pytest
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import PrunedMeanwhileError, PruneRefusedError
+from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.maintenance import prune_pace
-from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+from cw_snapshot.storage.maintenance.large.spread_trees import check_spread_trees
+from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
 from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 from cw_snapshot.storage.write.stream_writer import large_pack_target
@@ -30,7 +35,7 @@ from tests.support.storage.doubles import (
 )
 from tests.support.storage.job_takes import as_older_release, holds, store_job, watched
 
-A, B, C = (random_pages(20, seed) for seed in range(3))
+A, B, C, D, E = (random_pages(20, seed) for seed in range(5))
 APART = [[0], [1]]
 FIRST, SECOND = (TreeHistory("job", tree).folder for tree in range(2))
 
@@ -157,6 +162,92 @@ def test_a_damaged_folder_stops_the_rules_but_not_the_other_folders(large, backe
         ("folder-not-pruned", FIRST)
     ]
     assert {layout.folder_in(name) for name in before - set(backend.names("packs/"))} == {SECOND}
+
+
+def whole_and_spread(large: Repository, clock, *, older_release: bool = False) -> tuple[Commit, Commit]:
+    """Return a snapshot, and a later one whose second tree needs packs in two folders, and none of the first
+    snapshot's packs.
+    """
+    whole = store_job(large, A, A).commit()
+    clock.sleep(HOUR)
+    between = store_job(large, C, B + D).commit()
+    writer = as_older_release(large) if older_release else large
+    spread = store_job(writer, C, B + E, groups=APART).commit()
+    assert spread.nodes[1].folders == (None if older_release else {FIRST, SECOND})
+    large.delete_snapshot(between.ref)
+    return whole, spread
+
+
+@pytest.mark.parametrize("older_release", [False, True])
+@pytest.mark.parametrize("lost", ["reused", "new"])
+def test_a_damaged_tree_of_several_folders_stops_the_rules(
+    large, backend, clock, lost: str, older_release: bool
+) -> None:
+    whole, spread = whole_and_spread(large, clock, older_release=older_release)
+    of_first, of_second = (
+        {pack.digest for pack in read_locations(large, node.locations)} for node in spread.nodes
+    )
+    is_reused = {digest: layout.folder_of_pack(digest) == FIRST for digest in of_second - of_first}
+    pack = next(digest for digest in is_reused if is_reused[digest] == (lost == "reused"))
+    backend.delete(layout.pack_name(pack))
+
+    def as_agents_do(options: PruneOptions) -> PruneResult:
+        total = PruneResult()
+        for folder in options.folders:
+            total.add(prune(Repository.open(backend), replace(options, folders=(folder,))))
+        return total
+
+    for elsewhere in (None, as_agents_do):
+        with pytest.raises(PruneRefusedError) as refused:
+            prune(large, PruneOptions(policy=RetentionPolicy(last=1)), prune_elsewhere=elsewhere)
+        assert refused.value.evidence
+    assert holds(large, whole, A, A)
+
+    newest = store_job(large, A, A).commit()
+    run_prune(large, policy=RetentionPolicy(last=1))
+    assert large.list_snapshots() == [newest.ref], "damage of an expired snapshot stops nothing"
+
+
+@pytest.mark.parametrize("older_release", [False, True])
+def test_a_tree_of_several_folders_is_whole_without_its_shortcuts(
+    large, backend, clock, older_release: bool
+) -> None:
+    whole, spread = whole_and_spread(large, clock, older_release=older_release)
+    for name in backend.names("locations/"):
+        backend.delete(name)
+    clock.sleep(DAY + 1)
+    assert run_prune(large, policy=RetentionPolicy(last=1)).removed == [whole.ref]
+    assert holds(large, spread, C, B + E)
+
+
+@pytest.mark.parametrize("moment", ["locations/", "packs/", "index/"])
+def test_a_repack_during_the_check_is_no_damage(large, backend, clock, moment: str) -> None:
+    _, spread = whole_and_spread(large, clock)
+    if moment == "index/":
+        for name in backend.names("locations/"):
+            backend.delete(name)
+    before = set(backend.names("packs/"))
+    once = threading.Lock()
+
+    def repack(verb: str, name: str) -> None:
+        if name.startswith(moment) and verb != "list" and once.acquire(blocking=False):
+            free(large, clock, repack_located=True, most_unused=0)
+
+    seen = over(large, FaultyBackend(backend, before=repack))
+    check_spread_trees(seen, [spread], lambda folders: True, PruneOptions(threads=1))
+    assert set(backend.names("packs/")) - before, "chunks have moved"
+
+
+def test_the_check_before_the_rules_touches_only_the_trees_folders(large, clock) -> None:
+    whole, _ = whole_and_spread(large, clock)
+    job = next(job for job in map(str, range(9)) if TreeHistory(job).folder not in (FIRST, SECOND))
+    (other,) = store_job(large, A, job=job).commit().nodes
+    seen, requests = watched(large)
+    checked = run_prune(seen, folders=(FIRST, SECOND), dry_run=True, ignored=frozenset([whole.ref]))
+    assert not checked.problems
+    foreign = (f"/{TreeHistory(job).folder}/", other.digest, other.locations)
+    names = [name for _, name in requests]
+    assert [n for n in names if n in ("packs/", "index/") or any(part in n for part in foreign)] == []
 
 
 def test_a_dry_run_counts_what_the_rules_would_free(large, backend, clock) -> None:
