@@ -8,7 +8,8 @@ only within the folder. So each folder is safe for the same reasons as an ordina
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
+from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.storage.backends import layout
@@ -16,8 +17,10 @@ from cw_snapshot.storage.backends.backend import StoredObject
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import INDEX_BATCH, OnDamage, Repository
 from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.maintenance.index_pass import detached
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions
 from cw_snapshot.storage.maintenance.prune_run import PruneRun
 from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan
@@ -66,9 +69,23 @@ class FooterReadingView(Repository):
             if (digest := layout.digest_of(found.name)) and digest not in indexed
             if found.modified <= self._settled_before
         }
-        read, _ = self.read_footers({digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()})
+        unread = {digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()}
+        read, errors = self.read_footers(unread)
+        if not all(isinstance(error, ObjectMissingError) for error in errors):
+            read += self._in_older_indexes(unread.keys() - {pack.digest for pack in read})
         self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
         yield select([self._footers[digest] for digest in sizes if digest in self._footers])
+
+    def _in_older_indexes(self, digests: Set[str]) -> list[IndexedPack]:
+        """Look for these packs in older releases' index objects, which are in no folder. Through those a
+        restore can use a pack whose footer is damaged.
+        """
+        found: list[IndexedPack] = []
+        for key in Repository(self.backend, self.config).list_indexes():
+            if "/" not in key:
+                with suppress(IntegrityError):  # no restore can read it either
+                    found += (detached(pack) for pack in self.read_index(key) if pack.digest in digests)
+        return found
 
 
 class FolderView(FooterReadingView):

@@ -145,6 +145,17 @@ def test_a_pack_without_index_and_locations_is_kept(large, backend, clock) -> No
     assert holds(large, second, C, B + C)
 
 
+def test_an_older_releases_pack_with_a_damaged_footer_is_kept(large, backend, clock) -> None:
+    older = store_job(as_older_release(large), A).commit()
+    for name in backend.names("locations/"):
+        backend.delete(name)
+    for name in backend.names("packs/"):
+        backend.put(name, bytes(backend.get_range(name))[:-1] + b"?")
+    assert holds(large, older, A)
+    free(large, clock)
+    assert holds(large, older, A)
+
+
 def test_a_damaged_folder_stops_the_rules_but_not_the_other_folders(large, backend, clock) -> None:
     older = store_job(large, A, A, groups=APART).commit()
     before = set(backend.names("packs/"))
