@@ -53,6 +53,17 @@ def test_without_gpu_it_is_refused(gpus: GpuEngine) -> None:
     fake_gpu.assert_undisturbed(gpus.trains(), RANKS)
 
 
+def test_only_a_job_with_a_gpu_is_warned_of_a_cut_within_a_step(gpus: GpuEngine) -> None:
+    engine = gpus.engine
+    engine.stop("gpus")
+    engine.ok("run", "--job-id", "gpus", "--gpu", "--between-steps", *gpus.command)
+    engine.job("plain", ["sleep", "600"], "--gpu", "--between-steps")
+    gpus.trains()
+    for job, warned in (("gpus", True), ("plain", False)):
+        findings = engine.ok("take", job, "--gpu", "--json").json["findings"]
+        assert any(finding["code"] == "cut-within-step" for finding in findings) is warned
+
+
 def test_a_batch_job_that_is_queued_again(gpus: GpuEngine) -> None:
     """Its node is taken away: it is saved with its GPUs, and goes on elsewhere."""
     engine = gpus.engine

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRoun
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
 from cw_snapshot.snapshot.gpu.nccl.control import (
     POLL_SECONDS,
@@ -33,6 +34,7 @@ from cw_snapshot.snapshot.gpu.nccl.control import (
     polls,
 )
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 
@@ -159,8 +161,14 @@ class TreeCommunicators:
 
         :param wanted: this tree was started with `--between-steps`.
         """
-        self.ranks, self._step_end = self._find_ranks(), TreeStepEnd(wanted=wanted)
+        self.ranks = self._find_ranks()
+        # A tree without a GPU has no memory to leave out, so its cut needs no search and no finding.
+        self._step_end = TreeStepEnd(wanted=wanted and (bool(self.ranks.pids) or self._has_gpu_open()))
         self._step_end.seek(self.ranks, self._confer, _ms(self._lease))
+
+    def _has_gpu_open(self) -> bool:
+        tree = self._find_tree()
+        return bool(tree and CudaBackend.find(gather(tree)))
 
     def _freeze(self) -> list[NcclStatus]:
         self.ranks, self.marks = self._find_ranks(), {"frozen": time.monotonic()}
