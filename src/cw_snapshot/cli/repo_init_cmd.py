@@ -77,7 +77,8 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None,
         "encrypted": encrypt,
         "large": large,
     }
-    context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
+    what = "large repository" if large else "repository"
+    context.emit("repo-init", document, lambda: click.echo(f"created {what} {url}"))
     if encrypt:
         note("Back up the passphrase or key file: without a key, nothing in the repository can be read.")
         for path in (context.settings.key_file, context.settings.passphrase_file):

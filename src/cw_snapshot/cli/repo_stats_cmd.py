@@ -26,14 +26,14 @@ def _saved(before: int, after: int) -> str:
     return f"{size_text(before - after):>10}  {(before - after) / before if before else 0:.0%}"
 
 
-def _print(stats: RepositoryStats) -> None:
+def _print(stats: RepositoryStats, *, large: bool) -> None:
     total = stats.total
     counts = []
     for kind, words in _COUNTS.items():
         usages = [usage for job, usage in stats.jobs.items() if stats.kinds[job] is kind]
         if usages or (kind is EntryKind.SNAPSHOT and not stats.jobs):
             counts.append(words.format(sum(usage.snapshots for usage in usages), len(usages)))
-    click.echo(", ".join(counts))
+    click.echo(", ".join(counts) + (", in a large repository" if large else ""))
     tensors = set(stats.kinds.values()) - {EntryKind.SNAPSHOT}
     click.echo(
         f"{'memory and tensors' if tensors else 'memory of the jobs'}   {size_text(total.raw_bytes):>10}"
@@ -72,8 +72,10 @@ def stats_command(context: CommandContext) -> int:
     """
     from cw_snapshot.storage.maintenance.stats import measure_repository
 
-    stats = measure_repository(context.repository(), threads=context.settings.threads)
+    repository = context.repository()
+    stats = measure_repository(repository, threads=context.settings.threads)
     document = {
+        "large": repository.config.large,
         **asdict(stats.total),
         "object_bytes": stats.object_bytes,
         "garbage_bytes": stats.garbage_bytes,
@@ -82,7 +84,7 @@ def stats_command(context: CommandContext) -> int:
         ],
         "problems": [problem.message for problem in stats.problems],
     }
-    context.answer("repo-stats", document, lambda: _print(stats))
+    context.answer("repo-stats", document, lambda: _print(stats, large=repository.config.large))
     for problem in stats.problems:
         note(f"not counted: {problem.message}")
     return int(ExitCode.INTEGRITY) if stats.problems else 0

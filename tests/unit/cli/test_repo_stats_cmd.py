@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.cli.fixtures import Run
 
 
@@ -19,3 +21,11 @@ def test_stats(run: Run, snapshot: str, repository: Path) -> None:
     done = run("repo", "stats")
     assert done.code == 7
     assert "not counted" in done.err
+
+
+@pytest.mark.parametrize("large", [False, True])
+def test_init_and_stats_show_a_large_repository(run: Run, tmp_path: Path, large: bool) -> None:
+    where = ("--repo", str(tmp_path / "new"))
+    assert ("large repository" in run("repo", "init", *where, *["--large"] * large).out) is large
+    assert ("large repository" in run("repo", "stats", *where).out) is large
+    assert run("repo", "stats", "--json", *where).json["large"] is large
