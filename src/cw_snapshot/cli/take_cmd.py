@@ -93,8 +93,10 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 @click.option(
     "--gpu",
     is_flag=True,
-    help="The job may use NVIDIA GPUs. Not yet tried on a real GPU; see docs/guides/gpu.md.",
+    help="The job may use NVIDIA GPUs. Not yet tried on a real GPU; see docs/guides/gpu.md. To cut between "
+    "steps, start the job with `run --gpu --between-steps`.",
 )
+@click.option("--between-steps", is_flag=True, hidden=True)  # only to say where it belongs
 @click.option(
     "--force",
     is_flag=True,
@@ -113,6 +115,7 @@ def take_command(
     plan: bool,
     collapse: bool,
     gpu: bool,
+    between_steps: bool,
     force: bool,
     job: str | None,
 ) -> int:
@@ -138,6 +141,11 @@ def take_command(
         from cw_snapshot.coordinator.operations.take import plan_take, take
         from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
 
+    if between_steps:
+        raise UsageError(
+            what="--between-steps is chosen when a job starts: give it to `run` or `resume-or-run`. "
+            "`take --gpu` then cuts that job between steps"
+        )
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan returns at once, so leave out --on-signal")

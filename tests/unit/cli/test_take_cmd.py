@@ -127,3 +127,9 @@ def test_what_is_for_one_node(run: Run, state: Path) -> None:
 def test_what_goes_together_with_a_notice(run: Run) -> None:
     for words in (["--grace", "5s"], ["--on-signal", "USR1", "--plan"], ["--on-signal", "KILL"]):
         assert run("take", "llama", *words).code == 2
+
+
+def test_between_steps_points_to_run(run: Run) -> None:
+    refused = run("take", "llama", "--gpu", "--between-steps")
+    assert refused.code == 2 and "give it to `run`" in refused.err
+    assert "`run --gpu --between-steps`" in " ".join(run("take", "--help").out.split()).replace("- ", "-")
