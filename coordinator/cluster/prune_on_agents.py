@@ -1,8 +1,8 @@
 """Spreading the folders of a large repository's prune over the agents.
 
 Each agent prunes one folder at a time. An agent that fails gets no more, and its folder goes to another
-agent. Two prunes of one folder are safe, so a silent agent need not be proved dead. What no agent has
-pruned, this process prunes.
+agent. Agents never prune with `alone`, so two prunes of one folder are safe, and a silent agent need not be
+proved dead. What no agent has pruned, this process prunes.
 """
 
 from __future__ import annotations
@@ -103,7 +103,6 @@ class FolderPruneDispatcher:
             "grace_seconds": options.grace.total_seconds(),
             "most_unused": options.most_unused,
             "repack_located": options.repack_located,
-            "alone": options.alone,
             "dry_run": options.dry_run,
             "ignored": [(ref.job, ref.snapshot) for ref in options.ignored],
             "seconds": _FOLDER_LIMIT.total_seconds(),

@@ -68,7 +68,6 @@ def _prune(node: str, question: FolderPruneQuestion) -> FolderPruneAnswer:
         grace=timedelta(seconds=question["grace_seconds"]),
         most_unused=question["most_unused"],
         repack_located=question["repack_located"],
-        alone=question["alone"],
         dry_run=question["dry_run"],
         folders=(folder,),
         ignored=frozenset(SnapshotRef(job, snapshot) for job, snapshot in question["ignored"]),

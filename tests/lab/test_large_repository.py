@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
+import time
 
 import pytest
 
@@ -14,7 +16,6 @@ from tests.support.lab.caches import cached_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
-AT_ONCE = ("repo", "prune", "--alone", "--free-after", "0", "--json")
 BIG_RANK = """
 import hashlib, mmap, os, time
 memory = mmap.mmap(-1, 1100 << 20, mmap.MAP_PRIVATE)
@@ -36,6 +37,14 @@ def folders(engine: Engine) -> set[str]:
     return {pack.parent.name for pack in engine.repository.glob("packs/*/*")}
 
 
+def prune_days_later(engine: Engine, *options: str):
+    """Prune on the agents, with all packs and marks older than the grace period."""
+    earlier = time.time() - 2 * 86400
+    for path in [*engine.repository.glob("packs/*/*"), *engine.repository.glob("trash/*/*")]:
+        os.utime(path, (earlier, earlier))
+    return engine.ok("repo", "prune", "--on-agents", "--max-unused", "0%", "--json", *options)
+
+
 @pytest.mark.quick("large-repository")
 def test_agents_prune_and_the_kept_snapshot_goes_on(
     engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
@@ -47,7 +56,8 @@ def test_agents_prune_and_the_kept_snapshot_goes_on(
     cluster.take()
     kept = cluster.take()["snapshot"]
     assert len(folders(engine)) == 1, "the two trees are one group"
-    pruned = engine.ok(*AT_ONCE, "--on-agents", "--keep-last", "1").json
+    assert prune_days_later(engine, "--keep-last", "1").json["condemned_packs"]
+    pruned = prune_days_later(engine).json
     assert pruned["freed_packs"] and sum(pruned["folders_by_node"].values()) == 1
     assert [one["snapshot"] for one in engine.ok("list", "--json").json["snapshots"]] == [kept]
     engine.verify_all()
@@ -65,7 +75,7 @@ def test_large_packs_a_key_and_agents_that_are_away(engine: Engine, make_lab: Ma
     eventually("it is ready", (engine.folder / "before").is_symlink, 120)
     engine.ok("take", "big", "--stop")
     assert max(pack.stat().st_size for pack in engine.repository.glob("packs/*/*")) > 256 << 20
-    assert engine.ok(*AT_ONCE, "--on-agents").json["folders_by_node"]
+    assert prune_days_later(engine).json["folders_by_node"]
     engine.ok("restore", "latest:big", "--nodes", "n2")
     (engine.folder / "report").touch()
     eventually("it reports", (engine.folder / "after").is_symlink, 120)
@@ -74,6 +84,7 @@ def test_large_packs_a_key_and_agents_that_are_away(engine: Engine, make_lab: Ma
     engine.ok("rm", "latest:big")
     for node in ("n1", "n2"):
         lab.kill(node)
-    pruned = engine.ok(*AT_ONCE, "--on-agents")
+    prune_days_later(engine)
+    pruned = prune_days_later(engine)
     assert pruned.json["folders_by_node"] == {} and "prunes no more folders" in pruned.err
     assert not folders(engine)

@@ -8,7 +8,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import Topic
 
 
 class FolderPruneQuestion(TypedDict):
-    """The repository, and the fields of `PruneOptions` that concern a folder."""
+    """The repository, and the fields of `PruneOptions` that concern a folder.
+
+    There is no `alone`. An agent's prune can outlive its command, and so must be safe beside anything.
+    """
 
     url: str
     repository_id: str
@@ -19,7 +22,6 @@ class FolderPruneQuestion(TypedDict):
     grace_seconds: float
     most_unused: float
     repack_located: bool
-    alone: bool
     dry_run: bool
     ignored: list[tuple[str, str]]
     """The job and id of each snapshot in `PruneOptions.ignored`."""

@@ -197,7 +197,7 @@ def prune_command(
         threads=context.settings.threads,
         folders=_folders(folders),
     )
-    _check_combination(options, scheduled=scheduled)
+    _check_combination(options, scheduled=scheduled, on_agents=on_agents)
     repository = context.repository()
     leader.require_leader(context.settings)
     if job is not None and not repository.list_snapshots(job):
@@ -242,7 +242,7 @@ def _folders(given: tuple[str, ...]) -> tuple[str, ...] | None:
     return folders or None
 
 
-def _check_combination(options: PruneOptions, *, scheduled: bool) -> None:
+def _check_combination(options: PruneOptions, *, scheduled: bool, on_agents: bool) -> None:
     has_rules = not options.policy.empty
     if options.job is not None and not has_rules:
         raise UsageError(
@@ -254,6 +254,11 @@ def _check_combination(options: PruneOptions, *, scheduled: bool) -> None:
         )
     if options.folders and (has_rules or scheduled):
         raise UsageError(what="--folder frees only packs, so it does not go with --keep or --scheduled")
+    if on_agents and options.alone:
+        raise UsageError(
+            what="--on-agents does not go with --alone, because an agent may go on deleting after this "
+            "command has ended; leave out one of them"
+        )
 
 
 def _agents(

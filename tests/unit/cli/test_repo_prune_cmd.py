@@ -108,6 +108,7 @@ def test_damage(run: Run, snapshot: str, newer: Commit, repository: Path) -> Non
     [
         (["--folder", "0a"], "repo init --large"),
         (["--on-agents"], "repo init --large"),
+        (["--on-agents", "--alone"], "does not go with --alone"),
         (["--folder", "0ab"], "two hexadecimal digits"),
         (["--folder", "0a", "--keep-last", "1"], "does not go with --keep"),
     ],
