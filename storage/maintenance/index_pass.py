@@ -9,7 +9,8 @@ from functools import cache
 
 import numpy as np
 
-from cw_snapshot.storage.catalog.repository import OnDamage, Repository
+from cw_snapshot.storage.catalog.pack_catalog import OnDamage
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 

@@ -84,8 +84,11 @@ class PruneRun:
         plan = self._plan(scan)
         if options.dry_run:
             result.removed = [decision.ref for decision in result.decisions if not decision.stays]
-            result.deleted, result.deleted_bytes = _total(plan.delete)
-            result.marked, result.marked_bytes = _total([*plan.mark, *_live(plan.copy)])
+            deleted, marked = plan.delete, [*plan.mark, *_live(plan.copy)]
+            if options.at_once and marked:  # as `_delete_repacked` does below
+                deleted, marked = [*plan.delete, *plan.copy], []
+            result.deleted, result.deleted_bytes = _total(deleted)
+            result.marked, result.marked_bytes = _total(marked)
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
         if remaining := self._delete_snapshots():

@@ -26,7 +26,8 @@ from numpy.typing import NDArray
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import object_sizes, read_locations
-from cw_snapshot.storage.catalog.repository import OnDamage, Repository
+from cw_snapshot.storage.catalog.pack_catalog import OnDamage
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     ChunkMissingError,
     IntegrityError,

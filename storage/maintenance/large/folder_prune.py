@@ -15,7 +15,8 @@ from dataclasses import replace
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import StoredObject
 from cw_snapshot.storage.catalog import trash
-from cw_snapshot.storage.catalog.repository import INDEX_BATCH, OnDamage, Repository
+from cw_snapshot.storage.catalog.pack_catalog import INDEX_BATCH, OnDamage
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef

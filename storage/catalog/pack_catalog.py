@@ -1,0 +1,273 @@
+"""A repository's packs and index objects: listing and reading them, and writing and loading the index."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
+from cw_snapshot.storage.backends.layout import pack_name
+from cw_snapshot.storage.catalog.trash import TrashEntry, boot_clock, marked_among, read_trash
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
+from cw_snapshot.storage.errors import (
+    IndexDamagedError,
+    IntegrityError,
+    ObjectMissingError,
+    PackDamagedError,
+    UnsupportedFormatError,
+)
+from cw_snapshot.storage.format.config import RepositoryConfig
+from cw_snapshot.storage.format.index import (
+    MAX_INDEX_SIZE,
+    ChunkIndex,
+    IndexedPack,
+    decode_index,
+    encode_fence,
+    encode_index,
+)
+from cw_snapshot.storage.format.packs import read_footer
+
+_LISTING_TRIES = 8
+INDEX_BATCH = 8 << 20
+
+OnDamage = Callable[[IntegrityError], None]
+_Catalog = TypeVar("_Catalog", bound="PackCatalog")
+
+
+class PackCatalog:
+    """The part of a `Repository` that knows its packs and index objects, and nothing of its snapshots."""
+
+    def __init__(self, backend: Backend, config: RepositoryConfig) -> None:
+        self.backend = backend
+        self.config = config
+        self.cipher = RepositoryCipher(config.repository_id, config.master)
+        """Encrypts and decrypts the repository's objects; changes nothing if the repository is not
+        encrypted.
+        """
+        self.warn: OnDamage = lambda _: None
+        """Called with the error of each damaged object that does not stop the operation."""
+        self.folders: frozenset[str] | None = None
+        """The only folders whose packs and index objects are listed; None for all. See `in_folders`."""
+
+    def in_folders(self: _Catalog, folders: Collection[str] | None) -> _Catalog:
+        """Return a view of a large repository that lists only the packs and index objects of some folders.
+        Without `folders`, or if the repository is not large, return the repository itself.
+        """
+        if folders is None or not self.config.large:
+            return self
+        view = copy.copy(self)
+        view.folders = frozenset(folders)
+        return view
+
+    def lists_pack(self, digest: str) -> bool:
+        """Return whether the pack with this digest belongs to one of `folders`."""
+        return self.folders is None or layout.folder_of_pack(digest) in self.folders
+
+    def list_objects(self, prefix: str) -> Iterator[StoredObject]:
+        """List the packs or the index objects of `folders`.
+
+        :param prefix: `layout.PACKS` or `layout.INDEXES`.
+        """
+        for folder in [""] if self.folders is None else sorted(self.folders):
+            yield from self.backend.list(layout.in_folder(prefix, folder))
+
+    def put_index(self, packs: Sequence[IndexedPack], *, unique: bool = False) -> list[str]:
+        """Index these packs, and return the keys of the new index objects: one, or in a large repository one
+        for each of the packs' folders.
+
+        :param unique: as for `encode_index`.
+        """
+        by_folder: dict[str, list[IndexedPack]] = {}
+        for pack in packs:
+            folder = layout.folder_of_pack(pack.digest) if self.config.large else ""
+            by_folder.setdefault(folder, []).append(pack)
+        keys = []
+        for folder, own in by_folder.items():
+            data = encode_index(own, self.cipher, unique=unique)
+            keys.append(layout.in_folder("", folder) + layout.content_digest(data))
+            self.backend.put(layout.index_name(keys[-1]), data)
+        return keys
+
+    def put_fence(self) -> None:
+        """Store the index object that keeps older releases from pruning a large repository. Their prune may
+        keep a chunk's only copy in a folder that its tree does not name, where ours would delete the copy.
+        """
+        data = encode_fence(self.cipher)
+        self.backend.put(layout.index_name(layout.content_digest(data)), data)
+
+    def index_keys(self, digests: Collection[str], folders: Collection[str] | None) -> list[str]:
+        """Return the keys of index objects that a commit names. Some may have been merged since.
+
+        :param folders: those of the commit's trees.
+        """
+        if not self.config.large:
+            return list(digests)
+        return [key for key in self.in_folders(folders).list_indexes() if layout.digest_of(key) in digests]
+
+    def read_index(self, key: str) -> list[IndexedPack]:
+        """Read and verify one index object, which lists the chunks of some packs."""
+        return self.read_pack_list(layout.index_name(key))
+
+    def read_pack_list(self, name: str) -> list[IndexedPack]:
+        """Read and verify an object in the format of an index: an index, a tree's locations, or a hint."""
+        data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
+        return decode_index(data, name, self.cipher)
+
+    def list_indexes(self) -> dict[str, int]:
+        """Return the size in bytes of each index object, by its key (`layout.index_name`)."""
+        return {
+            found.name.removeprefix(layout.INDEXES): found.size
+            for found in self.list_objects(layout.INDEXES)
+            if layout.digest_of(found.name) is not None
+        }
+
+    def list_packs(self) -> dict[str, int]:
+        """Return the size in bytes of every pack, by digest."""
+        packs = {}
+        for found in self.list_objects(layout.PACKS):
+            digest = layout.digest_of(found.name)
+            if digest is not None and found.name == layout.pack_name(digest):
+                packs[digest] = found.size
+        return packs
+
+    def load_index(
+        self, on_damage: OnDamage | None = None, trash: Iterable[TrashEntry] | None = None
+    ) -> ChunkIndex:
+        """Return a `ChunkIndex`, which says in which pack each chunk is, built from all stored index objects.
+
+        It notes the packs that are missing, have the wrong size or are marked for deletion. A take does not
+        reuse their chunks, but stores them again.
+
+        If an index object is damaged, the packs that no other one lists are read instead: each ends with a
+        list of its own chunks. Those chunks can be restored, but no take reuses them. `repo verify` reports
+        the damage, and a prune refuses to run until it is repaired.
+
+        :param on_damage: called with the error of each damaged index object, instead of `warn`.
+        :param trash: the lists of objects marked for deletion to go by; if None, all are read from the store.
+        :raises UnsupportedFormatError: a newer version wrote an index object, and there is no `on_damage`.
+        """
+        loaded = boot_clock()
+        damage: list[IntegrityError] = []
+        packs = self.read_indexes(damage.append)
+        for error in damage:
+            if on_damage is None and isinstance(error, UnsupportedFormatError):
+                raise error
+            (on_damage or self.warn)(error)
+        # In this order: a prune deletes packs before their entry, so one that was marked is either
+        # in an entry or not listed any more.
+        if trash is None:
+            trash = read_trash(self.backend, self.cipher, folders=self.folders)
+        # Listed after the indexes were read: a pack is durable before an index names it.
+        sizes = self.list_packs()
+        marked = marked_among(trash, packs.keys())
+        if damage:
+            unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
+            found, _ = self.read_footers(unindexed)
+            packs.update((pack.digest, pack) for pack in found)
+            # No index object that others can read names them, and perhaps none ever will.
+            marked = {*marked, *unindexed}
+        lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
+        complete = self.folders is None and sizes.keys() <= packs.keys()
+        return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
+
+    def read_indexes(
+        self, on_damage: OnDamage, select: Callable[[list[IndexedPack]], list[IndexedPack]] = list
+    ) -> dict[str, IndexedPack]:
+        """Read all index objects, and return each pack that they describe, with its list of chunks, by
+        digest.
+
+        :param select: given the packs of one object, returns those to keep. Called by several threads.
+        """
+        batches = self.iter_indexes(on_damage, select, batch_bytes=math.inf)
+        return {pack.digest: pack for batch in batches for pack in batch}
+
+    def iter_indexes(
+        self,
+        on_damage: OnDamage,
+        select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
+        batch_bytes: float = INDEX_BATCH,
+    ) -> Iterator[list[IndexedPack]]:
+        """Yield the packs of all index objects: of one at a time, or of several that together have at most
+        `batch_bytes`. A pack may be in several objects. Prunes and takes may replace index objects meanwhile,
+        so the listing is repeated until none was missed.
+        """
+
+        def read(key: str) -> list[IndexedPack] | IntegrityError:
+            try:
+                return select(self.read_index(key))
+            except IntegrityError as error:
+                return error
+
+        def read_all(keys: Sequence[str]) -> list[list[IndexedPack] | IntegrityError]:
+            if len(keys) == 1:
+                return [read(keys[0])]
+            pool = ThreadPoolExecutor(REQUEST_THREADS)
+            try:
+                return list(pool.map(read, keys))
+            finally:
+                pool.shutdown(cancel_futures=True)
+
+        done: set[str] = set()
+        for turn in range(_LISTING_TRIES + 1):
+            # At least twice: a listing that runs during a replacement may miss both the old and the new.
+            again = turn == 0
+            for keys in self._index_batches(done, batch_bytes):
+                packs: list[IndexedPack] = []
+                for key, found in zip(keys, read_all(keys), strict=True):
+                    if isinstance(found, ObjectMissingError) and turn < _LISTING_TRIES:
+                        again = True
+                        continue
+                    if isinstance(found, IntegrityError):
+                        on_damage(found)
+                    else:
+                        packs += found
+                    done.add(key)
+                yield packs
+            if not again:
+                break
+
+    def _index_batches(self, done: Set[str], batch_bytes: float) -> list[list[str]]:
+        """List the index objects that are not `done`, and return their keys in batches of limited size."""
+        batches: list[list[str]] = []
+        filled = 0
+        for key, size in self.list_indexes().items():
+            if key not in done:
+                filled += size
+                if not batches or filled > batch_bytes:
+                    batches.append([])
+                    filled = size
+                batches[-1].append(key)
+        return batches
+
+    def read_footers(self, sizes: Mapping[str, int]) -> tuple[list[IndexedPack], list[IntegrityError]]:
+        """Read the footers (the lists of chunks at their ends) of packs that no index object describes.
+        Return their contents, and the errors of unreadable ones.
+
+        :param sizes: the size in bytes of each pack, by digest.
+        """
+
+        def read(digest: str) -> IndexedPack | IntegrityError:
+            try:
+                footer = read_footer(self.backend, pack_name(digest), sizes[digest], self.cipher)
+            except IntegrityError as error:
+                return error
+            return IndexedPack(digest, sizes[digest], footer.entries, footer.salt)
+
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            results = list(pool.map(read, sorted(sizes)))
+        packs = [found for found in results if isinstance(found, IndexedPack)]
+        return packs, [found for found in results if isinstance(found, IntegrityError)]
+
+    def lost_pack_error(self, digest: str, size: int) -> IntegrityError:
+        """Return the error for a pack that is missing, or whose size is not the `size` that the chunk index
+        records.
+        """
+        name = layout.pack_name(digest)
+        found = self.backend.head(name)
+        if found is None:
+            return ObjectMissingError(name=name, store=self.backend.location)
+        return PackDamagedError(name=name, what=f"it has {found} bytes instead of {size}")
