@@ -556,8 +556,9 @@ class PruneRefusedError(IntegrityError):
     """Nothing was pruned: {count} objects are damaged or missing, so the prune can't tell which data the
     snapshots need.
 
-    Fix: `cw-snapshot repo repair-index` repairs indexes. Use `cw-snapshot rm` to delete a snapshot that can't
-    be repaired.
+    Fix: if an index is damaged or lacks chunks, run `cw-snapshot repo repair-index`. If a pack or another
+    object is missing or damaged, `cw-snapshot repo verify --mark` names the damaged snapshots: delete them
+    with `cw-snapshot rm`. Then prune again.
     """
 
     code = "prune-refused"
@@ -568,8 +569,9 @@ class FolderNotPrunedError(IntegrityError):
     """Folder {folder} was not pruned: objects are damaged or missing, so the prune can't tell which of the
     folder's data the snapshots need.
 
-    Fix: `cw-snapshot repo repair-index` repairs indexes. Use `cw-snapshot rm` to delete a snapshot that can't
-    be repaired.
+    Fix: if an index is damaged or lacks chunks, run `cw-snapshot repo repair-index`. If a pack or another
+    object is missing or damaged, `cw-snapshot repo verify --mark` names the damaged snapshots: delete them
+    with `cw-snapshot rm`. Then prune again.
     """
 
     code = "folder-not-pruned"

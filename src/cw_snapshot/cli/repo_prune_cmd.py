@@ -103,7 +103,7 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
 
 
 @command("prune", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "cluster")
 @_rule_options
 @click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (UTC).")
 @click.option("--job", metavar="JOB", help="Apply the rules to this job only (default: each job).")
@@ -132,7 +132,7 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     help=(
         "Take turns with other scheduled prunes: do nothing if a scheduled prune has run within 50 "
         "minutes. Use the longest --free-after of all scheduled prunes. In a large repository, use the "
-        "agents if a cluster file is set."
+        "agents if a cluster file is set. Does not go with --keep rules, --alone, --dry-run or --folder."
     ),
 )
 @click.option(
@@ -150,7 +150,8 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     "folders",
     metavar="AA",
     multiple=True,
-    help="Free only the packs below packs/AA/ of a large repository. May be repeated.",
+    help="Free only the packs below packs/AA/ of a large repository. May be repeated. Does not go "
+    "with --keep rules or --scheduled.",
 )
 def prune_command(
     context: CommandContext,
@@ -203,6 +204,7 @@ def prune_command(
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
     agents = _agents(context, repository, required=on_agents) if on_agents or scheduled else None
+    _note_empty_folders(repository, options.folders or ())
     what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
     result = PruneResult()
     with prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace) as agreed:
@@ -240,6 +242,17 @@ def _folders(given: tuple[str, ...]) -> tuple[str, ...] | None:
         if folder not in FOLDERS:
             raise UsageError(what=f"--folder takes two hexadecimal digits, from 00 to ff, not {folder!r}")
     return folders or None
+
+
+def _note_empty_folders(repository: Repository, folders: tuple[str, ...]) -> None:
+    """Name the folders without packs. "0 B freed" would not tell a mistyped folder from a pruned folder."""
+    from cw_snapshot.storage.backends import layout
+
+    if not repository.config.large:  # the prune refuses --folder
+        return
+    for folder in folders:
+        if not any(True for _ in repository.backend.list(layout.in_folder(layout.PACKS, folder))):
+            note(f"warning: folder {folder} is empty: there are no packs below packs/{folder}/")
 
 
 def _check_combination(options: PruneOptions, *, scheduled: bool, on_agents: bool) -> None:

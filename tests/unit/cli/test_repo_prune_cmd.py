@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -126,5 +127,51 @@ def test_one_folder_of_a_large_repository(run: Run, tmp_path: Path) -> None:
     ref = store(Repository.open(tmp_path / "large"), {"mem": [(0, random_pages(8))]}, memory=64 << 20)
     (folder,) = ref.folders
     at_once = ("repo", "prune", "--alone", "--free-after", "0", "--json", *where)
-    assert run(*at_once, "--folder", "01" if folder == "00" else "00").json["freed_packs"] == 0
-    assert run(*at_once, "--folder", f"packs/{folder.upper()}/").json["freed_packs"] == 1
+    other = run(*at_once, "--folder", "01" if folder == "00" else "00")
+    assert other.json["freed_packs"] == 0 and "is empty" in other.err
+    own = run(*at_once, "--folder", f"packs/{folder.upper()}/")
+    assert own.json["freed_packs"] == 1 and "is empty" not in own.err
+
+
+def half_used(run: Run, path: Path, *words: str) -> Commit:
+    """Create a repository whose only snapshot needs half of a pack."""
+    assert run("repo", "init", "--repo", str(path), *words).code == 0
+    opened = Repository.open(path)
+    for pages in (1200, 600):
+        known = KnownChunks(opened, TreeHistory("half"), LocalBroker(ChunkIndex(())))
+        ref = store(opened, {"mem": [(0, random_pages(pages))]}, broker=known, memory=128 << 20, sizes=None)
+    return opened.commit(job="half", incarnation=0, nodes=node_manifests(["n"], [ref], ()))
+
+
+@pytest.mark.parametrize("words", [[], ["--large"]])
+def test_a_dry_run_predicts_what_is_freed_at_once(run: Run, tmp_path: Path, words: list[str]) -> None:
+    half_used(run, tmp_path / "new", *words)
+    at_once = ("repo", "prune", "--alone", "--free-after", "0", "--json", "--repo", str(tmp_path / "new"))
+    planned = run(*at_once, "--dry-run").json
+    done = run(*at_once).json
+    assert done["copied_bytes"]
+    for key in ("freed_packs", "freed_bytes", "condemned_packs", "condemned_bytes"):
+        assert planned[key] == done[key]
+
+
+def test_the_fix_for_missing_packs_works(run: Run, tmp_path: Path) -> None:
+    commit = half_used(run, tmp_path / "new", "--large")
+    where = ("--repo", str(tmp_path / "new"))
+    folder = min(commit.nodes[0].folders or ())
+    shutil.rmtree(tmp_path / "new/packs" / folder)
+    refused = run("repo", "prune", "--folder", folder, *where)
+    assert refused.code == 7 and "repo verify --mark" in refused.err
+    assert run("repo", "verify", "--mark", "--json", *where).json["damaged"] == [f"half/{commit.snapshot}"]
+    assert run("rm", commit.snapshot, *where).code == 0
+    assert run("repo", "prune", "--folder", folder, *where).code == 0
+
+
+def test_the_cluster_file_can_be_named(run: Run, tmp_path: Path) -> None:
+    where = ("--repo", str(tmp_path / "large"))
+    assert run("repo", "init", "--large", *where).code == 0
+    refused = run("repo", "prune", "--on-agents", "--cluster", str(tmp_path / "absent.json"), *where)
+    assert refused.code and "absent.json" in refused.err
+
+
+def test_the_help_says_what_excludes_rules(run: Run) -> None:
+    assert " ".join(run("repo", "prune", "--help").out.split()).count("Does not go with --keep") == 2
