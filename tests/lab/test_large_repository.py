@@ -65,7 +65,10 @@ def test_agents_prune_and_the_kept_snapshot_goes_on(
 
 
 @pytest.mark.slow
-def test_large_packs_a_key_and_agents_that_are_away(engine: Engine, make_lab: MakeLab, tmp_path) -> None:
+def test_large_packs_a_key_and_agents_that_are_away(
+    engine: Engine, make_lab: MakeLab, tmp_path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CW_SNAPSHOT_PAGE_WORKER_SIZE", "1G")  # only page workers write large packs
     key = tmp_path / "key"
     key.write_bytes(bytes(range(32)))
     engine.environment |= {"CW_SNAPSHOT_KEY_FILE": str(key), "CW_SNAPSHOT_UPLOADS": "2"}

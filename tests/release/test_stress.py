@@ -101,5 +101,5 @@ def test_nor_in_a_large_repository_for_long(run) -> None:
 @pytest.mark.slow
 def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting: Path, newest: Path) -> None:
     with_checkpoints = Installation(lasting / "newest", newest).python
-    counts = run(5, 90, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
+    counts = run(5, 150, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
     assert min(counts[what] for what in ("take", "take_groups", "save", "prune", "deleted packs")) > 5
