@@ -58,8 +58,10 @@ class RequestPool:
         self._name = name
         self._worker_init = worker_init
         self._waiting: deque[tuple[Callable[[], None], Future[None]]] = deque()
-        self._running = 0
+        self._unfinished = 0
+        self._working: set[threading.Thread] = set()
         self._threads: list[threading.Thread] = []
+        """Also those that have left `_working`, and may not have ended yet."""
         self._ended = threading.Condition()
 
     def submit(self, work: Callable[[], None]) -> Future[None]:
@@ -69,6 +71,7 @@ class RequestPool:
         """
         future: Future[None] = Future()
         with self._ended:
+            self._unfinished += 1
             self._waiting.append((work, future))
             self._start_threads()
         return future
@@ -76,26 +79,29 @@ class RequestPool:
     def join(self) -> None:
         """Wait until all functions have returned, and the threads have ended."""
         with self._ended:
-            self._ended.wait_for(lambda: not self._running)
+            self._ended.wait_for(lambda: not self._working)
         for thread in self._threads:
             thread.join()
 
     def _start_threads(self) -> None:
-        while self._waiting and self._running < self._window.size:
-            thread = threading.Thread(target=self._run, args=self._waiting[0], name=self._name)
+        """Threads take their own work from the queue. So if a signal's exception interrupts a start, no
+        function runs twice. And no thread's arguments keep a function's buffer alive.
+        """
+        while len(self._working) < min(self._window.size, self._unfinished):
+            thread = threading.Thread(target=self._run, name=self._name)
             try:
                 thread.start()
             except RuntimeError:  # a limit on tasks: the threads that exist do the work
-                if not self._running:
+                if not self._working:
                     raise
                 return
-            self._waiting.popleft()
-            self._running += 1
+            self._working.add(thread)
             self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
 
-    def _run(self, work: Callable[[], None], future: Future[None]) -> None:
+    def _run(self) -> None:
         prepare = self._worker_init
-        while True:
+        while task := self._next_task():
+            work, future = task
             try:
                 if prepare is not None:
                     prepare()
@@ -106,9 +112,15 @@ class RequestPool:
             else:
                 future.set_result(None)
             with self._ended:
-                if not self._waiting or self._running > self._window.size:
-                    self._running -= 1
-                    self._ended.notify_all()
-                    return
-                work, future = self._waiting.popleft()
-                self._start_threads()
+                self._unfinished -= 1
+
+    def _next_task(self) -> tuple[Callable[[], None], Future[None]] | None:
+        """Return the calling thread's next function; None if the thread is to end."""
+        with self._ended:
+            self._working.add(threading.current_thread())  # if its start was interrupted
+            if self._waiting and len(self._working) <= self._window.size:
+                self._start_threads()  # the window may have grown
+                return self._waiting.popleft()
+            self._working.remove(threading.current_thread())
+            self._ended.notify_all()
+            return None
