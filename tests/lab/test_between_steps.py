@@ -62,3 +62,14 @@ def test_beside_the_same_step_hook(job: Training) -> None:
     assert job.engine.ok("ps", "--json").json["cluster_jobs"][0]["same_step"] == before
     assert not [line for line in job.logs() if "same-step recovery is off" in line]
     assert_undisturbed(job.out)
+
+
+def test_with_fsdp2(job: Training) -> None:
+    job.program = (JOB, "--sharded")
+    start(job)
+    assert len(set(steps_of_cut(job.take("--gpu")))) == 1
+    job.wait_steps(5)
+    job.kill()
+    job.restore("latest:train", "n3,n1")
+    job.wait_steps(5)
+    assert_undisturbed(job.out)

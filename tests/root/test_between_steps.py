@@ -11,11 +11,27 @@ import pytest
 
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks
 from cw_snapshot.snapshot.kernel import tree
-from tests.support import real_nccl
+from tests.support import fake_gpu, real_nccl
 from tests.support.between_steps import JOB, PERIOD, assert_undisturbed, cuts, one_gpu
-from tests.support.engine import Engine, eventually, losses
+from tests.support.engine import COMMAND, Engine, eventually, losses
 
 pytestmark = [pytest.mark.root, real_nccl.needed]
+
+SMI = """#!/bin/sh
+used=800
+grep -qs ^lock {journal} && used=100
+grep -qs ^checkpoint {journal} && used={afterwards}
+echo {gpu}, Fake 1, 1024, $used, $((1024 - used)), Disabled
+"""
+"""The job has 800 MiB at preflight, and 100 MiB at the lock."""
+POLICY = """
+version: 1
+policies:
+  - name: all
+    selector: {job_id: "*"}
+    schedule: {every: 1d, start_after: 0}
+    gpu: true
+"""
 
 
 class SteppingJob:
@@ -61,6 +77,40 @@ def test_the_cache_is_left_out_and_the_losses_stay(job: SteppingJob) -> None:
     job.engine.restore("latest:train", "--files", "keep")
     job.trains(PERIOD)
     assert losses(job.out)[0][reached].split()[1] == str(step), "it goes on after that step's optimizers"
+    assert_undisturbed(job.out)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["cut-between-steps", "cut-within-step"])
+def test_a_restore_demands_room_for_the_cache(job: SteppingJob, code: str) -> None:
+    """The next step allocates the cache again. A trim that has failed may have freed it too."""
+    engine, journal = job.engine, job.engine.folder / "journal"
+    if code == "cut-within-step":
+        (job.out / "break-trim").touch()
+        job.trains()
+    journal.touch()
+    engine.environment["FAKE_CUDA_JOURNAL"] = str(journal)
+    smi = engine.folder / "nvidia-smi"
+    smi.write_text(SMI.format(journal=journal, gpu=fake_gpu.GPU, afterwards=0))
+    assert [found for found, _ in cuts(job.take())] == [code]
+    assert "checkpoint" in journal.read_text()
+    engine.stop("train")
+    smi.write_text(SMI.format(journal=journal, gpu=fake_gpu.GPU, afterwards=500))
+    refused = engine.run("restore", "latest:train", "--files", "keep", "--json")
+    assert refused.code == 3 and "gpus-differ" in refused.out and "800 MiB are needed" in refused.out
+
+
+@pytest.mark.slow
+def test_a_policys_take_follows_the_jobs_option(job: SteppingJob) -> None:
+    engine = job.engine
+    file, told = engine.folder / "policy.yaml", engine.folder / "told"
+    file.write_text(POLICY)
+    with told.open("wb") as log:
+        variables = engine.environment | {"CW_SNAPSHOT_MAX_PAUSE": "60s"}
+        engine.other_process([COMMAND, "policy", "run", file], env=variables, stderr=log)
+    eventually("the policy tells the cut", lambda: "two steps" in told.read_text())
+    assert "train: note: the job was cut between two steps" in told.read_text()
+    job.trains()
     assert_undisturbed(job.out)
 
 

@@ -1,7 +1,8 @@
 """A training on CUDA tensors whose steps are hard to find. It needs tests/stacks/kernels.
 
 It accumulates gradients, and has two optimizers, of which one wraps a third. With several ranks it uses DDP,
-and rank 0 has made steps alone before. It evaluates while the file `evaluate` is in the output folder.
+and rank 0 has made steps alone before. With --sharded it uses FSDP2 instead.
+It evaluates while the file `evaluate` is in the output folder. After `break-trim`, a trim fails halfway.
 It makes the file `zeroed` if a free block beside a live tensor has lost its contents.
 It starts over every PERIOD steps, so the first losses show what all later ones must be.
 """
@@ -44,16 +45,24 @@ def main():
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--slow-while", type=Path, required=True)
     parser.add_argument("--no-steps-alone", action="store_true")
+    parser.add_argument("--sharded", action="store_true")
     args = parser.parse_args()
     args.out.mkdir(exist_ok=True)
     torch.manual_seed(0)
     plain = model = nn.Sequential(nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 1)).cuda()
+    replicated = DISTRIBUTED and not args.sharded
+    if args.sharded:
+        from torch.distributed.fsdp import fully_shard
+
+        dist.init_process_group("nccl")
+        for part in (plain[0], plain[2], plain):
+            fully_shard(part)
     first = [weight.detach().clone() for weight in model.parameters()]
     optimizers = [
         torch.optim.SGD(plain[0].parameters(), 0.1),
         Wrapping(torch.optim.SGD(plain[2].parameters(), 0.1)),
     ]
-    if DISTRIBUTED:
+    if replicated:
         for _ in range(3 if RANK == 0 and not args.no_steps_alone else 0):
             for optimizer in optimizers:
                 optimizer.step()  # without gradients it changes nothing
@@ -70,7 +79,7 @@ def main():
         model.zero_grad()
         activations = torch.empty(CACHE_MIB << 20, dtype=torch.uint8, device="cuda")
         for last, batch in enumerate(data[step % PERIOD]):
-            with model.no_sync() if DISTRIBUTED and not last else nullcontext():
+            with model.no_sync() if replicated and not last else nullcontext():
                 loss = model(batch).square().mean()
                 loss.backward()
             time.sleep(0.02 * (1 + RANK))
@@ -84,6 +93,8 @@ def main():
         del free_block
         with (args.out / f"losses.{RANK}").open("a") as out:
             out.write(f"{RANK} {step} {loss.item().hex()}\n")
+        if (args.out / "break-trim").exists():
+            torch.cuda.memory_snapshot = None
         while rank_0_says((args.out / "evaluate").exists()):
             (args.out / "evaluates").touch()
             time.sleep(0.02)
