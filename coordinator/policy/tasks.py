@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
@@ -110,6 +111,7 @@ class CommandTaskExecutor(TaskExecutor):
         self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
+        self._urgent_step_wait = deadlines.step_wait(settings.step_wait, stop=True)
         self._log = log
         self._warned: dict[str, set[str]] = {}
 
@@ -122,11 +124,18 @@ class CommandTaskExecutor(TaskExecutor):
             return await self._prune(stats, rules)
         return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
-    async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
+    async def run_command(
+        self, words: Sequence[str], rules: JobRules, *, urgent: bool = False
+    ) -> CommandResult:
         """Run a cw-snapshot command as a subprocess, within the policy's timeout. The policy's limits on the
         length of the pause, and on the bytes of files copied during the pause, are passed in its environment.
+
+        :param urgent: the job is about to lose its nodes, so a take waits as briefly as one with `--stop`.
         """
         environment = self._environment_for(rules)
+        if urgent:
+            seconds = self._urgent_step_wait.total_seconds()
+            environment = {**environment, "CW_SNAPSHOT_STEP_WAIT": f"{seconds:f}"}
         if rules.max_pause is not None:
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
         if rules.carry_size is not None:
@@ -168,7 +177,7 @@ class CommandTaskExecutor(TaskExecutor):
         if rules.gpu:
             words.append("--gpu")
         begun = time.time()
-        ended = await self.run_command(words, rules)
+        ended = await self.run_command(words, rules, urgent=noticed)
         if ended.code < 0:  # killed, perhaps with its guard
             await asyncio.to_thread(recover_dead_operations)
         if ended.code != ExitCode.OK or not ended.document.get("snapshot"):

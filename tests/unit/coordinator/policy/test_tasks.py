@@ -181,6 +181,14 @@ def test_whatever_comes_of_it_a_hook_follows_those_before(bench: Bench) -> None:
         ]
 
 
+def test_a_take_after_a_notice_waits_briefly_for_the_end_of_a_step(bench: Bench) -> None:
+    bench.ends["take"] = CommandResult(0, TOOK)
+    bench.do(why=RunReason.NOTICE)
+    assert float(bench.environment["CW_SNAPSHOT_STEP_WAIT"]) == 10
+    bench.do()
+    assert "CW_SNAPSHOT_STEP_WAIT" not in bench.environment
+
+
 def test_when_the_job_is_stopped(bench: Bench) -> None:
     bench.ends["take"] = CommandResult(0, TOOK)
     for why, words in ((RunReason.NOTICE, {"after_notice": "stop"}), (RunReason.SCHEDULE, {"after": "stop"})):
