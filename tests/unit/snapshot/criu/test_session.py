@@ -1,34 +1,39 @@
-"""A criu that dies, or must be killed, while it gives up: the report says that the job may be harmed."""
+"""A criu that dies, or must be killed, while it gives up: once it could attach, the job may be harmed."""
 
 from __future__ import annotations
 
 import socket
 import subprocess
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.snapshot.criu.binary import rpc
-from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession
+from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession, CriuTimeoutError
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 
 SHORT = timedelta(milliseconds=50)
 
 
+@pytest.mark.parametrize("may_attach", [True, False])
 @pytest.mark.parametrize("dies", [True, False])
-def test_giving_up_fails(tmp_path: Path, dies: bool) -> None:
+def test_giving_up_fails(tmp_path: Path, dies: bool, may_attach: bool) -> None:
     process = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         session = CriuSession(ours, what="dump the job", log=tmp_path / "log", process=process)
-        if dies:
-            theirs.close()
-        with socket.socket(socket.AF_UNIX) as hold, pytest.raises(CriuDiedError) as caught:
+        with socket.socket(socket.AF_UNIX) as hold:
             dump = DumpSession(session, hold)
-            dump._may_have_attached = True  # as after `freeze`
-            dump.abort(SHORT, lambda: None)
-        assert caught.value.exit_code == 10
+            if may_attach:
+                with pytest.raises(CriuTimeoutError):
+                    dump.freeze(SHORT)
+            if dies:
+                theirs.close()
+            with pytest.raises(CriuDiedError) if may_attach else nullcontext() as caught:
+                dump.abort(SHORT, lambda: None)
+        assert caught is None or caught.value.exit_code == 10
         assert session.died
         assert process.wait(10) == -9
     finally:
