@@ -197,9 +197,9 @@ def main() -> int:
     os.environ.update(servers.KEYS, AWS_EC2_METADATA_DISABLED="true", no_proxy="*")
     raise_descriptor_limit()
     pages = tensors(800_000_000 // TENSOR_BYTES)
-    report.rows += measure(SHAPED, pages, 1 if options.quick else 3, fixed=not options.quick)
-    if not options.quick:
-        report.rows += measure(UNSHAPED, pages, 3, fixed=False)
+    rounds = 1 if options.quick else 3
+    report.rows += measure(SHAPED, pages, rounds, fixed=not options.quick)
+    report.rows += measure(UNSHAPED, pages, rounds, fixed=False)
     return report.finish(options.json)
 
 
