@@ -51,6 +51,7 @@ from cw_snapshot.storage.write.writer import TreeWriter
 from tests.support.s3 import servers
 
 SPACES = STORE, NODE = [f"cwbench{os.getpid()}-{name}" for name in ("store", "node")]
+GOAL = 0.9
 ADDRESSES = {STORE: "10.0.9.1", NODE: "10.0.9.2"}
 ROUND_TRIP_MS = 25
 MTU = 4400
@@ -66,10 +67,9 @@ class ShapedLink(NamedTuple):
     chunker: ChunkerParams | None = None
     megabits: int = 0
     tcp_window: int = 0
-    goal: float | None = None
 
 
-SHAPED = ShapedLink("400 Mbit/s", 192 << 10, ChunkerParams(64 << 10, 64 << 10), 400, 13_200, goal=0.9)
+SHAPED = ShapedLink("400 Mbit/s", 192 << 10, ChunkerParams(64 << 10, 64 << 10), 400, 13_200)
 UNSHAPED = ShapedLink("unshaped", WriterSizes().pack_target)
 
 
@@ -186,8 +186,8 @@ def measure(link: ShapedLink, pages: Memory, rounds: int, *, fixed: bool) -> Ite
     for name, pairs in rates.items():
         ours, theirs = map(median, zip(*pairs, strict=True))
         ratio = median(a / b for a, b in pairs)
-        if link.goal and name.endswith(link.name):
-            yield Row(name, ours, "MB/s", PEER, theirs, ratio, f"ratio >= {link.goal}", ratio >= link.goal)
+        if name.endswith(link.name):
+            yield Row(name, ours, "MB/s", PEER, theirs, ratio, f"ratio >= {GOAL}", ratio >= GOAL)
         else:
             yield Row(name, ours, "MB/s", PEER, theirs, ratio)
 

@@ -216,7 +216,7 @@ def test_the_job_does_not_grow_and_the_arena_does(engine: Engine, gpu_job: None)
     in_use(engine, 1 << 30)
     refused = engine.run("take", "job", *TAKE[2:], "--plan", "--json")
     assert (refused.code, refused.json["findings"][0]["code"]) == (3, "gpu-host-memory")
-    assert "arenas" in refused.json["findings"][0]["fix"]
+    assert "buffers for GPU memory" in refused.json["findings"][0]["fix"]
     in_use(engine, GPU_MIB // 2)
 
     def peak() -> int:
