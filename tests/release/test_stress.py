@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import subprocess
 from collections import Counter
 from contextlib import ExitStack
@@ -27,6 +28,22 @@ from tests.release.installation import TODAY, Installation
 STRESS = Path(__file__).with_name("stress")
 ROLES = "take save save publish prune prune pin_or_remove read"
 LARGE_ROLES = "take_groups take_groups save publish prune prune prune_folder pin_or_remove read"
+
+
+def judge(file: Path) -> tuple[Counter[str], list[str]]:
+    """Count the events, and return the faults.
+
+    A writer that is stopped for a whole grace period, between its last check and its commit, deletes that
+    commit again and fails. A reader that has seen the commit meanwhile has found no loss.
+    """
+    text = file.read_text()
+    withdrawn = re.findall(r"(\S+) was committed, but has been deleted again", text.replace("\\n", " "))
+    counts, faults = Counter[str](), []
+    for event in map(json.loads, text.splitlines()):
+        if event.keys() & {"faults", "prune: prune-refused"}:
+            faults += event["details"]
+        counts.update({name: count for name, count in event.items() if name != "details"})
+    return counts, [one for one in faults if not any(f"/{name} can't be read" in one for name in withdrawn)]
 
 
 @pytest.fixture
@@ -48,11 +65,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
                     running.enter_context(subprocess.Popen([*words, *roles.split()], cwd=tmp_path))
                 )
         assert [driver.returncode for driver in drivers] == [0] * len(casts)
-        counts, details = Counter[str](), []
-        for event in map(json.loads, (tmp_path / "events").read_text().splitlines()):
-            if event.keys() & {"faults", "prune: prune-refused"}:
-                details += event["details"]
-            counts.update({name: count for name, count in event.items() if name != "details"})
+        counts, details = judge(tmp_path / "events")
         print(dict(counts))
         assert not details, details[0]
         for _ in range(2):
