@@ -1,4 +1,4 @@
-"""The list of past recoveries in the cluster store, from which the savings are added up.
+"""The list of past recoveries in the cluster store, from which `cluster savings` and `goodput` calculate.
 
 The records of operations can't serve for that: a policy's takes push a recovery's record out within days.
 Format: docs/internals/operations.md.
@@ -7,7 +7,8 @@ Format: docs/internals/operations.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
+from typing import Any
 
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
@@ -16,6 +17,22 @@ KEY = "recoveries/history.json"
 SCHEMA = "cw-snapshot/recovery-history/1"
 KEPT = 1000
 """How many of the newest recoveries are kept, so that the list fits into one document."""
+
+
+@dataclass(frozen=True, slots=True)
+class SameStepCosts:
+    """What the recovery of a job with the same-step hook took, part by part."""
+
+    rolled_back: bool
+    skipped_steps: int
+    redone_steps: int
+    """Those since the snapshot that were computed again. Both counts are 0 for a rollback."""
+    since_snapshot_seconds: float
+    restart_seconds: float
+    """The time for which the job was down, without the rescue and the replay."""
+    rescue_seconds: float
+    replay_seconds: float
+    """From the end of the restore until the rescued state was installed."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -32,6 +49,8 @@ class PastRecovery:
     """The time from the job's first start to the failure."""
     lost_seconds: float
     """The time for which the job was down, plus the work that it had to do again."""
+    same_step: SameStepCosts | None = field(default=None, compare=False)
+    """None for a job without the hook, and once an older release has rewritten the list."""
 
 
 def read_recoveries(store: ClusterStore) -> list[PastRecovery]:
@@ -54,6 +73,18 @@ def add_recoveries(store: ClusterStore, recoveries: Iterable[PastRecovery]) -> N
     store.update(KEY, with_new)
 
 
+def _parse_costs(row: dict[str, Any]) -> SameStepCosts:
+    return SameStepCosts(
+        bool(row["rolled_back"]),
+        int(row["skipped_steps"]),
+        int(row["redone_steps"]),
+        float(row["since_snapshot_seconds"]),
+        float(row["restart_seconds"]),
+        float(row["rescue_seconds"]),
+        float(row["replay_seconds"]),
+    )
+
+
 def _parse(document: Document | None) -> list[PastRecovery]:
     if document is None:
         return []
@@ -68,6 +99,7 @@ def _parse(document: Document | None) -> list[PastRecovery]:
                 int(row["gpus"]),
                 float(row["worked_seconds"]),
                 float(row["lost_seconds"]),
+                _parse_costs(row["same_step"]) if row.get("same_step") else None,
             )
             for row in document["recoveries"]
         ]

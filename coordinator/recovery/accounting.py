@@ -1,4 +1,4 @@
-"""Adds a successful recovery to the cluster's history, for `cluster savings` and the status page."""
+"""Adds a recovery to the cluster's history, for `cluster savings`, `goodput` and the status page."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.operation_records import outage_seconds
-from cw_snapshot.coordinator.records.recovery_history import PastRecovery, add_recoveries
+from cw_snapshot.coordinator.records.recovery_history import PastRecovery, SameStepCosts, add_recoveries
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.reports import RecoverReport
 from cw_snapshot.errors import CwError
@@ -37,11 +37,31 @@ def record_recovery(
         gpus=_count_gpus(settings, durable, report.notes) if durable else 0,
         worked_seconds=round(max(0.0, now - down - started), 1),
         lost_seconds=round(down + (report.redone_seconds or 0.0), 1),
+        same_step=same_step_costs(report, down),
     )
     try:
         add_recoveries(open_store(settings), [recovery])
     except (CwError, OSError) as error:
         report.notes.append(f"`cluster savings` will not count this recovery: {error}")
+
+
+def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
+    """Divide the `down` seconds of a recovery into its parts. Return None if the job has no hook."""
+    if (replay := report.same_step) is None:
+        return None
+    rolled_back = replay.steps_lost is None
+    rescue = report.phase_seconds.get("rescue", 0.0)
+    installed = report.death_to_first_step_seconds or 0.0
+    replayed = 0.0 if rolled_back else max(0.0, installed - (report.death_to_running_seconds or 0.0))
+    return SameStepCosts(
+        rolled_back=rolled_back,
+        skipped_steps=replay.skipped_steps,
+        redone_steps=0 if rolled_back else replay.computed_steps + (replay.steps_lost or 0),
+        since_snapshot_seconds=report.since_snapshot_seconds or 0.0,
+        restart_seconds=round(max(0.0, down - rescue - replayed), 3),
+        rescue_seconds=rescue,
+        replay_seconds=round(replayed, 3),
+    )
 
 
 def _count_gpus(settings: Settings, commit: Commit, notes: list[str]) -> int:

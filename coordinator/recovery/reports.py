@@ -45,6 +45,7 @@ class RecoverReport:
     state: str | None = None
     exit_codes: dict[str, int] = field(default_factory=dict)
     same_step: SameStepReport | None = None
+    since_snapshot_seconds: float | None = None
 
     def add_earlier_try(self, earlier: RecoverReport) -> None:
         """Add the nodes that were replaced before a replay was given up."""
@@ -75,6 +76,7 @@ class RecoveryTimer:
     def keep_death(self, earlier: RecoverReport) -> None:
         """Keep the figures of a try whose replay was given up. The log now ends with that replay's steps."""
         self._is_retry = True
+        self.report.since_snapshot_seconds = earlier.since_snapshot_seconds
         self.report.death_timed_by, self.report.redone_seconds = (
             earlier.death_timed_by,
             earlier.redone_seconds,
@@ -137,7 +139,8 @@ class RecoveryTimer:
         until = max(self._died, self._worked_until)
         if until <= kept_until and self._last_output:
             until = self._last_output
-        self.report.redone_seconds = round(max(0.0, until - kept_until), 1)
+        self.report.since_snapshot_seconds = round(max(0.0, until - kept_until), 1)
+        self.report.redone_seconds = self.report.since_snapshot_seconds
 
     def time_running(self) -> None:
         self.lap("restore")

@@ -12,7 +12,7 @@ from typing import Literal
 @dataclass(frozen=True, slots=True)
 class GoodputInput:
     """One input of the goodput simulator, as text, and where its value comes from. The origin `fitted` means
-    that it was chosen to reproduce a published result, and `measured` that one of our benchmarks gave it.
+    that it was chosen to reproduce a published result, and `measured` that the cluster's records gave it.
     """
 
     value: str
@@ -36,12 +36,18 @@ class PublishedResult:
 _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
-_HOOK_BENCHMARK = "benchmarks.same_step, distilgpt2 on CPUs"
 
+# Our benchmarks have no data loader, no GPU and little state, so their figures would favour same-step.
 _SAME_STEP = {
-    "same_step_catch_up": GoodputInput("0.9%", "measured", f"{_HOOK_BENCHMARK}: 200 steps, no data loader"),
-    "same_step_rollbacks": GoodputInput("10%", "assumption", "some failures leave no replica"),
-    "same_step_overhead": GoodputInput("0.4%", "measured", f"{_HOOK_BENCHMARK}: steps of 1.9 s"),
+    "same_step_catch_up": GoodputInput(
+        "10%", "assumption", "loading the data; 0.9% on CPUs without a loader"
+    ),
+    "same_step_rollbacks": GoodputInput("25%", "assumption", "failures of whole racks, and refused replays"),
+    "same_step_overhead": GoodputInput("1%", "assumption", f"{_UNMEASURED}; 0.4% on CPUs"),
+    "same_step_recomputed": GoodputInput("10%", "assumption", "some steps can't be skipped"),
+    "same_step_rescue": GoodputInput("30s", "assumption", "docs/internals/same-step-at-size.md"),
+    "mirror_overhead": GoodputInput("1%", "assumption", f"{_UNMEASURED}: 2 GB a GPU at 20 GB/s, each step"),
+    "mirror_steps": GoodputInput("2", "assumption", "a version of each step, safe two steps later"),
 }
 _FLEET = {
     "gpus": GoodputInput("4096", "assumption", "an example"),

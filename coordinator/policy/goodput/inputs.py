@@ -95,12 +95,19 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
     "snapshot_pause": (_seconds, "How long a take stops the job"),
     "snapshot_lag": (_seconds, "From the end of that pause until the snapshot survives a failure"),
     "snapshot_restart": (_seconds, "From a failure to the first step after a restore, with detection"),
-    "same_step_catch_up": (_share, "Time to replay the work since the snapshot, as a share of that work"),
+    "same_step_catch_up": (_share, "Time to skip a step in a replay, as a share of computing it"),
     "same_step_rollbacks": (
         _share,
         "Failures that end in a rollback despite same-step; 100% turns same-step off",
     ),
     "same_step_overhead": (_share, "How much longer same-step makes every step"),
+    "same_step_recomputed": (_share, "Steps since the snapshot that a replay must compute, not skip"),
+    "same_step_rescue": (_seconds, "What the rescue and installing its state add to snapshot_restart"),
+    "mirror_overhead": (_share, "How much longer the mirror makes every step; 0% without --mirror"),
+    "mirror_steps": (
+        partial(_count, least=0),
+        "Steps by which the mirror is behind at a failure; 0 without --mirror",
+    ),
     "step": (_seconds, "One training step, which same-step computes again after a failure"),
     "migration_share": (_share, "Failures that a migration avoids, so that no work is redone"),
     "migration_pause": (_seconds, "How long a migration stops the job"),
@@ -127,11 +134,16 @@ class GoodputInputs:
         seconds, gpus = parsed.pop("mtbf")
         return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
 
+    def with_measured(self, measured: Mapping[str, GoodputInput]) -> GoodputInputs:
+        """Return these inputs with the measured ones in place of all that the user has not changed."""
+        own = {name: given for name, given in self.values.items() if given.origin == "yours"}
+        return GoodputInputs(self.example, {**self.values, **measured, **own})
+
     def published(self) -> tuple[PublishedResult, ...]:
         """Return the results that others have published for this built-in example; none if the user has
         changed any input but the random seed.
         """
-        changed = {name for name, given in self.values.items() if given.origin == "yours"}
+        changed = {name for name, given in self.values.items() if given.origin in ("yours", "measured")}
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
 
     def without_unit(self) -> list[str]:

@@ -3,9 +3,11 @@ with a fixed seed and by a linear formula. Pure; all times are in seconds.
 
 docs/guides/goodput.md states what both assume.
 
-A failure costs a restart and the work since the last save that had outlived its `lag`. With same-step, it
-costs a restart, `same_step_catch_up` of that work, and one `step`; `same_step_rollbacks` of the failures cost
-all that work. Steps then take `same_step_overhead` longer, which is the part `hook` of the loss.
+A failure costs a restart and the work since the last save that had outlived its `lag`. With same-step, each
+restart takes `same_step_rescue` longer, and `same_step_rollbacks` of the failures still cost all that work.
+The others cost `same_step_recomputed` of that work, `same_step_catch_up` of the rest, the interrupted `step`,
+and `mirror_steps` more. Steps take `same_step_overhead` and `mirror_overhead` longer, which is the part
+`hook` of the loss.
 
 With migration, `migration_share` of the failures cost only `migration_pause`. For cw-snapshot, these are the
 failures that give enough warning. With migration alone, other failures restart the job from the beginning.
@@ -65,6 +67,10 @@ class Fleet:
     same_step_catch_up: float
     same_step_rollbacks: float
     same_step_overhead: float
+    same_step_recomputed: float
+    same_step_rescue: float
+    mirror_overhead: float
+    mirror_steps: int
     step: float
     migration_share: float
     migration_pause: float
@@ -78,6 +84,16 @@ class Fleet:
     def paid_gpus(self) -> float:
         return self.gpus + self.spares * self.gpus_per_node * self.spare_cost
 
+    @property
+    def replay_share(self) -> float:
+        """The time of a replay, as a share of the work since the snapshot."""
+        return self.same_step_recomputed + (1 - self.same_step_recomputed) * self.same_step_catch_up
+
+    @property
+    def last_steps(self) -> float:
+        """The time of the steps that are computed after a replay, however old the snapshot is."""
+        return (1 + self.mirror_steps) * self.step
+
 
 @dataclass(frozen=True, slots=True)
 class _Strategy:
@@ -90,11 +106,11 @@ class _Strategy:
     replayed: float = 0
     """The share of the failures that no migration avoids after which the job goes on at the same step."""
     overhead: float = 0
-    """The time that the same-step hook adds, as a share of the work."""
+    """The time that the same-step hook and the mirror add, as a share of the work."""
 
     def redone_share(self, fleet: Fleet) -> float:
         """Return the mean cost of the work since the last save after a failure, as a share of that work."""
-        return 1 - self.replayed * (1 - fleet.same_step_catch_up)
+        return 1 - self.replayed * (1 - fleet.replay_share)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +172,11 @@ def _strategies(f: Fleet) -> Iterator[_Strategy]:
     checkpoints = _Strategy("checkpoints", 0, f.checkpoint_pause, f.checkpoint_lag, f.checkpoint_restart, 0)
     snapshots = _Strategy("snapshots", 0, f.snapshot_pause, f.snapshot_lag, f.snapshot_restart, 0)
     same_step = replace(
-        snapshots, name="same-step", replayed=1 - f.same_step_rollbacks, overhead=f.same_step_overhead
+        snapshots,
+        name="same-step",
+        restart=f.snapshot_restart + f.same_step_rescue,
+        replayed=1 - f.same_step_rollbacks,
+        overhead=f.same_step_overhead + f.mirror_overhead,
     )
     for s, wanted in (
         (checkpoints, f.checkpoint_interval),
@@ -192,13 +212,14 @@ def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     share = (1 - s.moved) * s.redone_share(fleet)
     paused, redone = lost_fractions(s.interval, s.pause, fleet.mtbf / share if share else math.inf)
     saves = s.interval < fleet.work
+    redone += share * s.lag / fleet.mtbf if saves else 0
     restarts = (1 - s.moved) / fleet.mtbf
     load, empty = fleet.spare_refill / fleet.mtbf, 1.0
     for count in range(1, fleet.spares + 1):  # Erlang's loss formula
         empty = load * empty / (count + load * empty)
     shares = {
         "pauses": paused if saves else 0,
-        "redone": redone + (share * s.lag / fleet.mtbf if saves else 0) + restarts * s.replayed * fleet.step,
+        "redone": redone + restarts * s.replayed * fleet.last_steps,
         "restarts": restarts * s.restart,
         "moves": s.moved * fleet.migration_pause / fleet.mtbf,
         "waiting": empty * fleet.wait_without_spare / fleet.mtbf,
@@ -270,7 +291,7 @@ def _run(
             lost["restarts"] += s.restart
             now += s.restart
             if s.replayed and random.random() < s.replayed:
-                catching_up = fleet.same_step_catch_up * (done - saved) + fleet.step
+                catching_up = fleet.replay_share * (done - saved) + fleet.last_steps
                 lost["redone"] += catching_up
                 now += catching_up
             else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,17 +12,29 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.errors import UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.policy.goodput.examples import GoodputInput
     from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs
     from cw_snapshot.coordinator.policy.goodput.models import StrategyResult
 
 EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
 
-@command("goodput")
-@settings_options()
+class NothingMeasuredError(CwError):
+    """No same-step recovery is recorded for a job that matches {jobs!r}.
+
+    Fix: `cw-snapshot cluster savings` lists the jobs that have been recovered. Only jobs with --same-step
+    count, and only recoveries by this release. Leave out --measured to calculate with assumptions.
+    """
+
+    code = "nothing-measured"
+    exit_code = ExitCode.NOT_FOUND
+
+
+@command("goodput", ExitCode.NOT_FOUND, ExitCode.UNREACHABLE)
+@settings_options("cluster")
 @click.option(
     "--example",
     type=click.Choice(EXAMPLE_NAMES),
@@ -29,28 +42,42 @@ EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
         "Use this built-in set of inputs (fleet). The sets other than fleet reproduce published comparisons."
     ),
 )
+@click.option(
+    "--measured",
+    metavar="JOBS",
+    help="Take same-step's inputs from the recorded recoveries of these jobs, such as 'llama-*'. Needs root.",
+)
 @click.option("--print-inputs", is_flag=True, help="Only print the inputs, as a file to edit.")
 @click.argument("file", type=GivenPath(), required=False)
 def goodput_command(
-    context: CommandContext, example: str | None, print_inputs: bool, file: Path | None
+    context: CommandContext, example: str | None, measured: str | None, print_inputs: bool, file: Path | None
 ) -> None:
     """Simulate what failures cost a fleet with snapshots, same-step, migration or the job's own checkpoints.
 
-    FILE holds the inputs (docs/guides/goodput.md). The command needs no root, policy or repository.
+    FILE holds the inputs (docs/guides/goodput.md). They have priority over measured inputs. The command needs
+    no policy or repository.
 
     \b
     cw-snapshot goodput --print-inputs >fleet.yaml
     cw-snapshot goodput fleet.yaml
+    cw-snapshot goodput fleet.yaml --measured 'llama-*'
     """
-    explain_goodput(context, file, example, print_inputs=print_inputs)
+    explain_goodput(context, file, example, print_inputs=print_inputs, jobs=measured)
 
 
 def explain_goodput(
-    context: CommandContext, file: Path | None, example: str | None, *, print_inputs: bool
+    context: CommandContext,
+    file: Path | None,
+    example: str | None,
+    *,
+    print_inputs: bool,
+    jobs: str | None = None,
 ) -> None:
     """Print what failures would cost a fleet with each way of protecting its jobs (snapshots, migration,
     their own checkpoints), for the inputs in `file` or the named `example`. With `print_inputs`, print only
     those inputs.
+
+    :param jobs: a pattern of the jobs whose records replace the example's inputs.
     """
     from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
     from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs, read_inputs
@@ -60,6 +87,8 @@ def explain_goodput(
         raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")
     example = example or "fleet"
     inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
+    if jobs is not None:
+        inputs = inputs.with_measured(_measure(context, jobs))
     given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
     if print_inputs:
         context.answer("goodput-inputs", given, lambda: click.echo(inputs.to_yaml()))
@@ -75,12 +104,26 @@ def explain_goodput(
     context.answer("goodput", document, lambda: _print(inputs, results, best_strategies(results)))
 
 
+def _measure(context: CommandContext, jobs: str) -> dict[str, GoodputInput]:
+    from cw_snapshot.coordinator.policy.goodput.measured import inputs_from_recoveries
+    from cw_snapshot.coordinator.records.recovery_history import read_recoveries
+    from cw_snapshot.coordinator.records.store.opening import open_store
+
+    context.store()
+    history = read_recoveries(open_store(context.settings))
+    if not (recoveries := [one.same_step for one in history if one.same_step and fnmatchcase(one.job, jobs)]):
+        raise NothingMeasuredError(jobs=jobs)
+    return inputs_from_recoveries(recoveries)
+
+
 def _notes(inputs: GoodputInputs) -> list[str]:
     notes = ["cw-snapshot has not been measured on GPUs, and migrates GPU jobs only by take and restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
     if (fleet := inputs.fleet()).snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
-        notes.append("same-step needs data-parallel replicas; without them, set same_step_rollbacks: 100%")
+        notes.append(
+            "same-step needs replicas or --mirror; if `ps` does not say ready, set same_step_rollbacks: 100%"
+        )
     if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
         notes.append(
             "these inputs were fitted to the published results, so agreement is no proof: "

@@ -16,6 +16,11 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.policy.goodput import models
 from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
 from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputsError, parse_inputs
+from cw_snapshot.coordinator.records.recovery_history import PastRecovery, add_recoveries
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.recovery.accounting import same_step_costs
+from cw_snapshot.coordinator.recovery.reports import RecoverReport
+from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from tests.support.cli.fixtures import Run
 
 GOODPUT = ("policy", "explain", "--goodput")
@@ -85,23 +90,58 @@ def test_optimal_is_dalys_interval_for_the_failures_that_no_move_avoids(ask: Ask
 
 def test_same_step_without_rollbacks_agrees_with_the_exact_formula(ask: Ask) -> None:
     """No work is undone, so failures fall evenly on the intervals, which the hook makes 63 minutes long."""
-    same_step = {"same_step_rollbacks": "0%", "same_step_catch_up": "20%", "same_step_overhead": "5%"}
+    same_step = {"same_step_rollbacks": "0%", "same_step_catch_up": "20%", "same_step_recomputed": "25%"}
+    same_step |= {"same_step_overhead": "3%", "mirror_overhead": "2%"}
+    same_step |= {"same_step_rescue": "1m", "mirror_steps": "3"}
     takes = {"snapshot_interval": "1h", "snapshot_pause": "0s", "snapshot_lag": "0s"}
     found = ask(**ONLY_CHECKPOINTS, **same_step, **takes, mtbf="100m", snapshot_restart="6m", step="2m")
     simulated, linear = (found["same-step"][model] for model in ("simulated", "linear"))
-    exact = 1 - 100 / (100 + 6 + 0.2 * 63 / 2 + 2) / 1.05
+    exact = 1 - 100 / (100 + 6 + 1 + 0.4 * 63 / 2 + 4 * 2) / 1.05
     assert abs(simulated["loss"] - exact) < 2 * simulated["margin"] < 0.005
     assert simulated["parts"]["hook"] == pytest.approx(0.05 * (1 - simulated["loss"]))
-    assert linear["loss"] == pytest.approx(1 - (1 - (6 + 0.2 * 60 / 2 + 2) / 100) / 1.05)
+    assert linear["loss"] == pytest.approx(1 - (1 - (6 + 1 + 0.4 * 60 / 2 + 4 * 2) / 100) / 1.05)
 
 
 def test_same_step_takes_less_often_and_some_failures_still_roll_back(ask: Ask) -> None:
     fleet = {"mtbf": "6h", "snapshot_pause": "5m", "migration_share": "0%", "checkpoint_interval": "off"}
-    found = ask(**fleet, same_step_rollbacks="25%", same_step_catch_up="0%", step="0s")["same-step"]
+    free = {"same_step_catch_up": "0%", "same_step_recomputed": "0%", "step": "0s"}
+    found = ask(**fleet, **free, same_step_rollbacks="25%")["same-step"]
     assert found["interval_seconds"] / 60 == pytest.approx(116.7, rel=0.005)
     redone = 0.25 * (116.7 / 2 + 5) / 360
     assert found["linear"]["parts"]["redone"] == pytest.approx(redone, rel=0.01)
     assert found["simulated"]["parts"]["redone"] == pytest.approx(redone, rel=0.1)
+
+
+def past(job: str, at: float, replay: SameStepReport | None) -> PastRecovery:
+    """1,000 s after its snapshot, the job was down for 400 s, of which 20 s were the rescue."""
+    report = RecoverReport(job, same_step=replay, since_snapshot_seconds=1000, phase_seconds={"rescue": 20})
+    report.death_to_running_seconds = 160
+    report.death_to_first_step_seconds = 400
+    return PastRecovery(at, job, 2, 0, 0, 0, same_step_costs(report, 400))
+
+
+def test_recorded_recoveries_replace_the_assumptions(run: Run, state: Path, tmp_path: Path) -> None:
+    replay = SameStepReport(step=99, skipped_steps=80, computed_steps=19, steps_lost=1)
+    rollback = SameStepReport(reason="no replica")
+    state.mkdir(mode=0o700)
+    outcomes = [("a1", replay), ("a2", replay), ("a1", rollback), ("b", rollback), ("c", None)]
+    add_recoveries(DirectoryStore(state), [past(job, at, one) for at, (job, one) in enumerate(outcomes)])
+    (file := tmp_path / "fleet.yaml").write_text("work: 1d\nmirror_steps: 7")
+
+    def measured(jobs: str) -> dict[str, str]:
+        inputs = run("goodput", str(file), "--measured", jobs, "--json").json["inputs"]
+        return {name: one["value"] for name, one in inputs.items() if one["origin"] == "measured"}
+
+    assert measured("a*") == {
+        "same_step_rollbacks": "40.00%",
+        "snapshot_restart": "220.000s",
+        "same_step_rescue": "20.000s",
+        "step": "10.000s",
+        "same_step_recomputed": "20.00%",
+        "same_step_catch_up": "5.00%",
+    }
+    assert measured("b").keys() == {"same_step_rollbacks", "snapshot_restart", "same_step_rescue"}
+    assert run("goodput", "--measured", "c", "--json").json["code"] == "nothing-measured"
 
 
 def test_takes_do_not_overlap(ask: Ask) -> None:

@@ -1,0 +1,58 @@
+"""Derives inputs of the goodput simulator from the cluster's past same-step recoveries. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from cw_snapshot._text import count_text
+from cw_snapshot.coordinator.policy.goodput.examples import GoodputInput
+from cw_snapshot.coordinator.records.recovery_history import SameStepCosts
+
+
+def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:
+    """Return the inputs that these recoveries have measured, by name. Times are means, since a few slow
+    recoveries cost as much as many quick ones.
+    """
+    if not recoveries:
+        return {}
+    count = len(recoveries)
+    rollbacks = sum(one.rolled_back for one in recoveries)
+    mean = f"mean of {_recoveries_text(count)}"
+    return {
+        # Laplace's rule of succession: three good recoveries do not show that none rolls back.
+        "same_step_rollbacks": _share(
+            (rollbacks + 1) / (count + 2), f"{rollbacks} of {_recoveries_text(count)}, plus 1 of 2 for chance"
+        ),
+        "snapshot_restart": _time(fmean(one.restart_seconds for one in recoveries), mean),
+        "same_step_rescue": _time(fmean(one.rescue_seconds for one in recoveries), mean),
+        **_inputs_from_replays([one for one in recoveries if one.skipped_steps and not one.rolled_back]),
+    }
+
+
+def _inputs_from_replays(replays: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:
+    if not (worked := sum(one.since_snapshot_seconds for one in replays)):
+        return {}
+    redone = sum(one.redone_steps for one in replays)
+    steps = redone + sum(one.skipped_steps for one in replays)
+    source = f"{count_text(len(replays), 'replay')} of {count_text(steps, 'step')}"
+    computing = worked * redone / steps
+    skipping = sum(one.replay_seconds for one in replays) - computing
+    return {
+        "step": _time(worked / steps, source),
+        "same_step_recomputed": _share(redone / steps, source),
+        "same_step_catch_up": _share(skipping / (worked - computing), f"{source}, with installing the state"),
+        "mirror_steps": GoodputInput("0", "measured", "counted in same_step_recomputed"),
+    }
+
+
+def _recoveries_text(count: int) -> str:
+    return "1 recovery" if count == 1 else f"{count} recoveries"
+
+
+def _share(share: float, source: str) -> GoodputInput:
+    return GoodputInput(f"{min(1.0, max(0.0, share)):.2%}", "measured", source)
+
+
+def _time(seconds: float, source: str) -> GoodputInput:
+    return GoodputInput(f"{seconds:.3f}s", "measured", source)
