@@ -8,6 +8,7 @@ hook finds it is a stop. The glue may also write the weights from the weights al
 from __future__ import annotations
 
 import functools
+import re
 from typing import Any
 
 import torch
@@ -20,6 +21,11 @@ from .state.kept import KeptTensors, note_write
 from .state.training_state import TrainingState
 from .step_log import StepLog
 from .waiting import await_if_peer_lost
+
+_OF_SHAPE = re.compile(
+    r"aten\.(new_(empty|empty_strided|zeros|ones|full)|(empty|zeros|ones|full|rand|randn|randint)_like)\."
+)
+"""Operators that read only the shape, type and device of their first argument."""
 
 
 class _OperatorCall:
@@ -92,10 +98,13 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         log, operator = self._log, call.operator
         inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)
+        name, kind, _ = _traits(operator)
+        # What has the shape of a weight is mostly on its way into that weight, and stays followed.
+        if _reads_only_shape(name) and not _of_weights(inputs[:1]):
+            inputs = inputs[1:]
         worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
         if worst == marks.CLEAN:
             return call()
-        name, kind, _ = _traits(operator)
         if kind == "view":
             view = call()
             for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
@@ -249,6 +258,11 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
         return str(operator), "opaque", [(0, "")]
     opaque = "c10d" in operator.namespace or torch.Tag.nondeterministic_seeded in operator.tags
     return str(operator), "opaque" if opaque else "", writes
+
+
+@functools.cache
+def _reads_only_shape(name: str) -> bool:
+    return bool(_OF_SHAPE.match(name))
 
 
 def _of_weights(tensors: list[Any]) -> bool:
