@@ -15,7 +15,9 @@ from cw_snapshot.same_step.state import devices
 def install():
     offset = np.zeros(1, np.uint8)
     event = types.SimpleNamespace(synchronize=lambda: None, query=lambda: True)
-    stream = types.SimpleNamespace(synchronize=lambda: None, record_event=lambda: event)
+    stream = types.SimpleNamespace(
+        synchronize=lambda: None, record_event=lambda: event, wait_stream=lambda _: None
+    )
 
     def draw():
         offset[0] += 1
@@ -26,6 +28,8 @@ def install():
         current_stream=lambda _: stream,
         Stream=lambda _: stream,
         stream=contextlib.nullcontext,
+        device=contextlib.nullcontext,
+        cudart=lambda: types.SimpleNamespace(cudaHostRegister=lambda *_: 0, cudaHostUnregister=lambda _: 0),
         get_rng_state_all=lambda: [torch.from_numpy(offset.copy())],
         set_rng_state_all=lambda states: offset.fill(int(states[0])),
     )

@@ -131,7 +131,7 @@ random.seed(rank)
 if has("hsdp") or has("fsdp"):
     from torch.distributed.fsdp import fully_shard
 
-    shape, names = ((2, 2), ("replicate", "shard")) if has("hsdp") else ((2,), ("shard",))
+    shape, names = ((2, 2), ("replicate", "shard")) if has("hsdp") else ((dist.get_world_size(),), ("shard",))
     mesh = dist.device_mesh.init_device_mesh(device.type, shape, mesh_dim_names=names)
     for part in (module.layers[0], module):
         fully_shard(part, mesh=mesh)
@@ -169,7 +169,7 @@ if has("by-parameter"):
 update = torch.compile(optimizer.step, backend="aot_eager") if has("compiled-step") else None
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9)
 scaler = torch.amp.GradScaler(device.type, growth_interval=4, enabled=has("scaler"))
-averages = [one.detach().clone() for one in module.parameters()] if not has("hsdp") else []
+averages = [one.detach().clone() for one in module.parameters()] if not (has("hsdp") or has("fsdp")) else []
 if has("swa") or has("swa-foreach"):
     rule = swa_utils.get_ema_multi_avg_fn(0.9) if has("swa-foreach") else None
     averaged = swa_utils.AveragedModel(module, multi_avg_fn=rule)

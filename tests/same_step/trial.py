@@ -5,6 +5,7 @@
 
 MOMENT is a key of `MOMENTS`, a seed, or `never`.
 The script is training.py, or the first HABIT if that ends in `.py`.
+With the habit `mirror`, or the word MIRROR=1, the job has the mirror.
 A start from step 0 stands in for the restore. Ranks are forks, so that torch is imported once.
 """
 
@@ -29,9 +30,16 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from cw_snapshot.same_step import journal, patches, waiting
 from cw_snapshot.same_step.control import RankControl
 from cw_snapshot.same_step.gate.step_gate import StepGate
+from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
+from cw_snapshot.same_step.mirror.slot import NO_STAMP, Stamp
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
+
+if __package__:
+    from tests.same_step import trial_mirror
+else:
+    import trial_mirror
 
 HERE, SETTLE_SECONDS = Path(__file__).parent, 3
 SMALL_JOURNAL_BYTES, TAKES = 50_000, (6, 9, 13)
@@ -41,12 +49,14 @@ MOMENTS = {
     "gate": "mirror",
     "optimizer": "_watched",
     "glue": "_journaled",
+    "version": "as_bytes",
 }
 """The function at whose call a rank dies."""
 IMPORTS = {
     "trainer.py": ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"],
     "lightning_module.py": ["lightning"],
     "metric": ["torchmetrics"],
+    "fsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
     "hsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
 }
 undisturbed = {}
@@ -71,12 +81,16 @@ class Trial:
         self.folder, self.habits, self.moment = Path(folder), habits, moment
         named = habits and habits[0].endswith(".py")
         self.script, self.words = (HERE / habits[0], habits[1:]) if named else (HERE / "training.py", habits)
-        self.world = 4 if "hsdp" in habits else 3 if "held" in habits else 2
+        self.world = 4 if "hsdp" in habits else 3 if {"held", "three"} & set(habits) else 2
         self.victim, self.settle = 1, SETTLE_SECONDS
+        self.mirrored = bool({"mirror", "MIRROR=1"} & set(habits))
+        self.lag = 2 if "slow-link" in habits else 0
         if moment not in (*MOMENTS, "never"):
             dice = random.Random(int(moment))  # noqa: S311
             self.victim, self.step = dice.randrange(self.world), dice.randint(8, 20)
             self.share, self.settle = dice.random(), dice.choice([0, SETTLE_SECONDS])
+            if "any-link" in habits:
+                self.lag, self.step = dice.randrange(3), dice.randint(11, 20)
         for name in (name for habit in habits for name in IMPORTS.get(habit, ())):
             importlib.import_module(name)
         if any(one.startswith("compile") for one in habits):  # the first compilation imports for seconds
@@ -103,6 +117,7 @@ class Trial:
         os.dup2(2, 1)
         place = {"RANK": rank, "WORLD_SIZE": self.world, "LOCAL_RANK": 0, "GLOO_SOCKET_IFNAME": "lo"}
         os.environ.update({name: str(value) for name, value in place.items()})
+        os.environ[MIRROR_VARIABLE] = str(int(self.mirrored))
         init = torch.distributed.init_process_group
         store = {"init_method": f"file://{out}/store", "rank": rank, "world_size": self.world}
         torch.distributed.init_process_group = lambda backend, **_: init(backend, **store)
@@ -171,6 +186,8 @@ class Trial:
         hook, stuck = patches.install(), threading.Event()
         if "small-journal" in self.habits:
             journal.MOST_BYTES = SMALL_JOURNAL_BYTES
+        if self.mirrored:
+            trial_mirror.TrialAgent(hook, out, rank, self.world, self.lag)
         self.note_obstacle(hook, out / f"obstacle-{rank}")
         if "takes" in self.habits:
             self.take_at_times(hook)
@@ -222,7 +239,12 @@ class Trial:
     def replay(self, rank, out):
         hook, plan, computed = patches.install(), self.plan, set()
         donors = {plan["groups"][donor]: donor for donor in plan["donors"]}
-        files = {group: self.folder / f"death/state.{donors[group]}" for group in needed_groups(plan, rank)}
+        if plan.get("mirrored"):
+            files = {rank: self.slots[Stamp(rank, plan["target"], plan["tokens"][rank])]}
+        else:
+            files = {
+                group: self.folder / f"death/state.{donors[group]}" for group in needed_groups(plan, rank)
+            }
         hook.replay = replay = RankReplay(
             1,
             (plan["start"], plan["target"]),
@@ -253,9 +275,17 @@ class Trial:
             publish(death / "dead", True)
             assert status == [-signal.SIGKILL], f"the rank has ended with {status}"
             reports = [await_file(death / f"report-{one}") for one in range(self.world) if one != self.victim]
+            lost = {self.victim}
+            if "holder-dies" in self.habits:
+                lost.add((self.victim + 1) % self.world)
+                reports = [one for one in reports if one["own"]["rank"] not in lost]
+            if "lost-versions" in self.habits:
+                lost = range(self.world)
             self.journals = {one["mirrored"]["rank"]: f"copy.{one['own']['rank']}" for one in reports}
             self.journals |= {one["own"]["rank"]: f"own.{one['own']['rank']}" for one in reports}
-            self.plan = make_plan(reports)
+            self.slots = trial_mirror.surviving_slots(death, lost)
+            self.newest_step = max(one["step"] for one in reports)
+            self.plan = make_plan(reports, self.slots)
             if "held" in self.habits:
                 assert (reports[0]["step"], reports[-1]["step"]) == (self.step, self.step - 1)
                 assert self.plan["donors"][-1] == self.world - 1
@@ -284,6 +314,10 @@ class Trial:
             files = [self.folder / "death" / name for name in self.journals.values()]
             outcome["journal_bytes"] = max(file.stat().st_size for file in files)
             outcome["journal_starts"] = [min(pickle.loads(file.read_bytes())) for file in files]  # noqa: S301
+            outcome["computed_again"] = max(0, self.newest_step - self.plan["target"])
+            for stamp, path in self.slots.items() if {"other-run", "cleared"} & set(self.habits) else ():
+                with path.open("r+b") as slot:
+                    slot.write(NO_STAMP if "cleared" in self.habits else stamp._replace(token=1).pack())
             if "flipped-bit" in self.habits:
                 data = bytearray((file := self.folder / "death/state.0").read_bytes())
                 data[len(data) // 2] ^= 1

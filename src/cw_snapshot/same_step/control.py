@@ -10,6 +10,7 @@ import hashlib
 import json
 import os
 import socket
+import stat
 import struct
 import sys
 import threading
@@ -83,7 +84,7 @@ class RankControl:
     def _answer(self, link: socket.socket) -> Any:
         line, descriptors, _, _ = socket.recv_fds(link, 1 << 16, _MOST_FILES, socket.MSG_CMSG_CLOEXEC)
         with ExitStack() as opened:
-            files = [opened.enter_context(os.fdopen(one, "r+b")) for one in descriptors]
+            files = [opened.enter_context(os.fdopen(one, _mode(one))) for one in descriptors]
             while not line.endswith(b"\n") and (more := link.recv(1 << 16)):
                 line += more
             try:
@@ -113,11 +114,20 @@ class RankControl:
             "why_last_stop": stops[-1][1] if stops else "",
             "journal_from": hook.gate.own.first_step,
             "mirrors": hook.gate.mirrored.rank,
+            **({"mirror": hook.mirror.status(step, stops[-1] if stops else (0, ""))} if hook.mirror else {}),
         }
 
     def on_size(self, _files: list[IO[bytes]]) -> dict[str, Any]:
         """Say how many bytes `on_tensors` would write at least."""
         return {"bytes": self.hook.state.tensor_bytes() if self.hook else 0}
+
+    def on_mirror(self, files: list[IO[bytes]]) -> dict[str, Any]:
+        """Attach the mirror to a channel and two slots."""
+        if not (self.hook and self.hook.mirror) or self.hook.ban:
+            raise ValueError("the rank has no mirror")
+        channel, *slots = (file.fileno() for file in files)
+        self.hook.mirror.attach(channel, slots)
+        return {}
 
     def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> dict[str, Any]:
         """Give a digest of a step's fingerprints, and with `whole` each one with its tensor's name."""
@@ -134,8 +144,10 @@ class RankControl:
         return {}
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
-        """Drop the records from before the last take. This one may still fail."""
+        """Detach the mirror, and drop the records from before the last take. This one may still fail."""
         if (hook := self.hook) and hook.gate:
+            if hook.mirror:
+                hook.mirror.detach()
             if self.phase == "waiting" and hook.update.acquire(timeout=1):
                 if hook.replay:
                     hook.replay.end_if_late(hook)  # a plan that has not reached all ranks is never voted in
@@ -169,3 +181,8 @@ class RankControl:
             number, (start, target), sources, journal, dict(zip(groups, tensors)), progress
         )
         return {}
+
+
+def _mode(descriptor: int) -> str:
+    """Return how to open a descriptor as a file. A buffer for both directions needs to seek."""
+    return "rb" if stat.S_ISSOCK(os.fstat(descriptor).st_mode) else "r+b"

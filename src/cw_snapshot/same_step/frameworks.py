@@ -1,8 +1,8 @@
 """What the hook knows of particular libraries. It imports none of them.
 
-`fully_shard` over all ranks and `ZeroRedundancyOptimizer` are banned in the first step, since their state has
-no replica. So are `FullyShardedDataParallel`, DeepSpeed, and a DDP communication hook with its own state,
-since the hook can't rescue that state.
+`fully_shard` over all ranks and `ZeroRedundancyOptimizer` are banned in the first step unless the job has the
+mirror, since their state has no replica. `FullyShardedDataParallel`, DeepSpeed, and a DDP communication hook
+with its own state are always banned, since the hook can't rescue that state.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from torch.utils._pytree import tree_map_only
 
 from .state.training_state import TrainingState
 
-_NO_REPLICA = "so the part on a dead node has no replica"
+_NO_REPLICA = "so the part on a dead node has no replica; start the job with `--mirror`"
 
 
 def _classes(value: Any) -> dict[str, type]:
     return {kind.__name__: kind for kind in type(value).__mro__}
 
 
-def why_unsupported(state: TrainingState) -> str:
+def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     """Return why no death of this job could be survived, or ""."""
     world = torch.distributed.get_world_size()
-    if any("ZeroRedundancyOptimizer" in _classes(one) for one in state.optimizers):
+    if not mirrored and any("ZeroRedundancyOptimizer" in _classes(one) for one in state.optimizers):
         return f"ZeroRedundancyOptimizer shards the optimizer's state over all ranks, {_NO_REPLICA}"
     for optimizer in state.optimizers:
         for key in optimizer.state:
@@ -48,12 +48,12 @@ def why_unsupported(state: TrainingState) -> str:
         ):
             return "DDP has a communication hook with a state of its own, which is not rescued"
         for name, parameter in module._parameters.items():
-            if hasattr(parameter, "placements"):
+            if not mirrored and hasattr(parameter, "placements"):
                 sizes = zip(parameter.device_mesh.shape, parameter.placements)
                 if math.prod(size for size, place in sizes if not place.is_replicate()) == world:
                     return (
-                        f"{type(module).__name__}.{name} is sharded over all ranks, {_NO_REPLICA}; "
-                        "give `fully_shard` a mesh of two dimensions (HSDP)"
+                        f"{type(module).__name__}.{name} is sharded over all ranks, {_NO_REPLICA}, "
+                        "or give `fully_shard` a mesh of two dimensions (HSDP)"
                     )
     return ""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import secrets
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,9 +12,11 @@ from typing import Any, Callable, Protocol
 import torch
 
 from . import frameworks
-from .gate.step_gate import StepGate
+from .gate.step_gate import NOT_READY, StepGate
 from .glue import JournalingMode
 from .journal import StepRecord
+from .mirror import rank_mirror
+from .mirror.slot import Stamp
 from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
@@ -22,7 +25,7 @@ from .state.kept import KeptTensors
 from .state.training_state import TrainingState
 from .state.watch import Found, StateWatch, find_state, users_globals
 from .step_log import StepLog
-from .waiting import say
+from .waiting import await_if_peer_lost, say
 
 STEP = "the optimizer's step"
 _SEARCH_EVERY = 256
@@ -30,6 +33,8 @@ _SEARCH_EVERY = 256
 _MOST_LATE = 8
 """Of models, and of optimizers, after the first steps: the hook keeps each alive that it has seen."""
 _MOST_NOTES = 200_000
+_TOKEN_BITS = 52
+"""So that every reader of JSON keeps a token exact."""
 
 
 class RunningReplay(Protocol):
@@ -65,6 +70,7 @@ class RankHook:
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
+        self.mirror = rank_mirror.RankMirror(self.state) if rank_mirror.is_wanted() else None
         self.replay: RunningReplay | None = None
         """None again once the replay has ended well."""
         self.comparison: RunningComparison | None = None
@@ -129,6 +135,8 @@ class RankHook:
         """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
         log, state, voted = self.log, self.state, 0
         record = self._record(optimizer)
+        if self.mirror:
+            record = record._replace(token=secrets.randbits(_TOKEN_BITS) + 1)
 
         def finish() -> None:
             update()
@@ -149,7 +157,11 @@ class RankHook:
                 with log.guard:
                     stop = self._after_update()
             with log.guard:
+                written_between_updates = bool(state.writes)
                 state.begin_step()
+                if self.mirror and self.gate and not (log.skipping or log.ban):
+                    stamp = Stamp(self.gate.own.rank, log.step, record.token)
+                    self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not written_between_updates)
             if self.replay and log.ban and not log.first_run:
                 self.replay.give_up(self)
             elif self.replay and (voted or log.skipping):
@@ -181,10 +193,19 @@ class RankHook:
             position = next((at for at, one in enumerate(self.state.optimizers) if one is optimizer), -1)
             self._last_optimizers.append(position)
             request = self.replay or (self.comparison if self.comparison and self.comparison.hold else None)
+            gate.mirror_vote = (
+                self.mirror.vote() if self.mirror and self._may_be_target(record) else NOT_READY
+            )
+            self.state.await_copy()
             voted = gate.pass_through(log.step, record, request.number if request else 0, position)
             if gate.off and not log.ban:
                 log.forbid(gate.off, at_line=False)
         return voted
+
+    def _may_be_target(self, record: StepRecord) -> bool:
+        """Return whether a replay could go on from the state after this step, so that a version is of use."""
+        is_stop = any(step == self.log.step for step, _ in record.stops)
+        return not (is_stop or self.replay or self.log.step <= UNWATCHED_STEPS)
 
     def _stops(self) -> list[tuple[int, str]]:
         """Return the steps that this one shows to be unskippable, each with the reason."""
@@ -239,6 +260,8 @@ class RankHook:
         try:
             yield
         except BaseException as error:
+            if self.mirror:  # a sharded optimizer's step has collectives, and a ban would void the versions
+                await_if_peer_lost(error)
             log.forbid(f"{STEP} has raised {type(error).__name__}")
             raise
         if not log.ban:
@@ -256,7 +279,7 @@ class RankHook:
         log, state = self.log, self.state
         stop = "the optimizer has new state" if state.retaint() else ""
         if stop or log.step >= self._next_search:
-            log.ban = log.ban or frameworks.why_unsupported(state)
+            log.ban = log.ban or frameworks.why_unsupported(state, mirrored=bool(self.mirror))
         log.ban = log.ban or self.kept.ban()
         if log.step < self._next_search:
             return stop
@@ -282,6 +305,9 @@ class RankHook:
         say(f"same-step recovery is off, so a death will be a rollback: {self.ban}")
         if self.gate:
             self.gate.turn_off(f"on rank {self.gate.own.rank}, {self.ban}")
+        if self.mirror:
+            self.mirror.stop()
+            self.mirror.detach()
         self.kept.let_go()
         self.state.let_go()
         self.regions.watch, self._found, self.compiled = StateWatch(), {}, {}

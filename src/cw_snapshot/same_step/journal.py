@@ -1,8 +1,8 @@
 """A rank's records of its steps.
 
 A rank keeps the newest 256 MiB of its own records, and as much of those that it mirrors. Only the newest
-three keep the buffers, and the large results of a script that reads them after the step, since only a plan's
-target needs them.
+three, and those of the mirror's versions, keep the buffers and the large results of a script that reads them
+after the step, since only a plan's target needs them.
 
 A region's note has its plain inputs and the checksums of its clean tensors, its results, the scalars and
 small tensors that it assigned to modules, and the generators that it advanced: the global ones of torch,
@@ -20,6 +20,8 @@ from .plan import JournalSummary
 MOST_BYTES = 256 << 20
 _REPORTED_STEPS = 2
 """A journal is at most one step ahead of a plan's target."""
+_VERSIONS = 3
+"""The mirror has two versions, and begins a third over the older."""
 
 
 class StepRecord(NamedTuple):
@@ -33,6 +35,8 @@ class StepRecord(NamedTuple):
     buffers: list[bytes]
     large_results: Mapping[Any, tuple[Any, bytes]] = {}
     """For a script that reads them after the optimizer's step (`ReadsAfterStep`)."""
+    token: int = 0
+    """That of the mirror's version after this step, if one is made (`Stamp`)."""
 
     @property
     def size(self) -> int:
@@ -50,20 +54,30 @@ class StepJournal:
         """Records of earlier steps are dropped when the next one is added."""
         self.stops: deque[tuple[int, str]] = deque(maxlen=_REPORTED_STEPS + 1)
         self.bytes = 0
+        self.versions: deque[int] = deque(maxlen=_VERSIONS)
+        """The newest steps after which the mirror has made a version."""
+        self._whole: set[int] = set()
+        """The steps whose records have all that a plan's target needs."""
 
     def add(self, step: int, record: StepRecord) -> None:
         self.records[step] = record
         self.bytes += record.size
-        # Only a plan's target needs its buffers and large results, and they can be most of a record.
-        if old := self.records.get(step - _REPORTED_STEPS - 1):
-            self.records[step - _REPORTED_STEPS - 1] = short = old._replace(buffers=[], large_results={})
-            self.bytes -= old.size - short.size
+        self._whole = self._whole | {step}  # a new set, since a rescue reads it from another thread
+        self._shorten({one for one in self._whole if one < step - _REPORTED_STEPS}.difference(self.versions))
         self.stops.extend(stop for stop in sorted(record.stops) if not self.stops or stop > self.stops[-1])
         while len(self.records) > _REPORTED_STEPS:
             oldest = next(iter(self.records))
             if self.bytes <= MOST_BYTES and oldest >= self.needed_from:
                 break
             self.bytes -= self.records.pop(oldest).size
+
+    def _shorten(self, steps: set[int]) -> None:
+        """Drop the buffers and large results of these steps. They can be most of a record."""
+        self._whole = self._whole - steps
+        for step in filter(self.records.__contains__, steps):
+            old = self.records[step]
+            self.records[step] = short = old._replace(buffers=[], large_results={})
+            self.bytes -= old.size - short.size
 
     @property
     def first_step(self) -> int:
@@ -73,4 +87,6 @@ class StepJournal:
         records = sorted(self.records.copy().items())
         stops = [*self.stops, *((step - 1, "the journal begins after that step") for step, _ in records[:1])]
         prints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
-        return {"rank": self.rank, "stops": stops, "fingerprints": prints}
+        whole = self._whole
+        tokens = [(step, record.token) for step, record in records if record.token and step in whole]
+        return {"rank": self.rank, "stops": stops, "fingerprints": prints, "tokens": tokens}

@@ -6,15 +6,22 @@ It reads only plain values, never a job's pickles, so that root may run it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple, TypedDict
+
+from .mirror.slot import Stamp
 
 UNWATCHED_STEPS = 4
 """The first steps are never skipped: optimizers make their state in them, and the watch finds its objects."""
 
 
-class JournalSummary(TypedDict):
+class _SummaryWithMirror(TypedDict, total=False):
+    tokens: list[tuple[int, int]]
+    """The steps whose versions a replay could install, with their tokens. Older hooks have no mirror."""
+
+
+class JournalSummary(_SummaryWithMirror):
     """What a plan needs of one rank's journal. Pairs stand for maps, whose keys JSON would turn into text."""
 
     rank: int
@@ -41,7 +48,14 @@ class RollbackNeededError(Exception):
     """The job can't go on at the same step. The message says why."""
 
 
-class ReplayPlan(TypedDict):
+class _PlanWithMirror(TypedDict, total=False):
+    mirrored: bool
+    """Each rank is a group of its own, and installs the mirror's version after the target."""
+    tokens: list[int]
+    """The token of each rank's version."""
+
+
+class ReplayPlan(_PlanWithMirror):
     """All ranks compute up to `start`, skip the steps up to `target`, and get the state after that step.
 
     Ranks whose fingerprints are all equal form a group, which is known by its lowest rank. Any donor of a
@@ -58,23 +72,69 @@ class ReplayPlan(TypedDict):
     """For each group without a donor, the group that supplies each parameter."""
 
 
-def make_plan(reports: Sequence[RescueReport]) -> ReplayPlan:
-    """Plan the replay from at least one report.
+def make_plan(reports: Sequence[RescueReport], versions: Collection[Stamp] = ()) -> ReplayPlan:
+    """Plan the replay from at least one report. Living donors are preferred, since they have the newest step.
 
+    :param versions: the stamps of the mirror's slots on all living nodes.
     :raises RollbackNeededError: a journal or a replica is lacking, or the last step can't be skipped.
     """
     survivors = {report["own"]["rank"]: report for report in reports}
     journals = {report["mirrored"]["rank"]: report["mirrored"] for report in reports}
     journals.update((rank, report["own"]) for rank, report in survivors.items())
-    world, target = reports[0]["world"], max(report["step"] for report in reports)
+    world = reports[0]["world"]
     if (missing := next((rank for rank in range(world) if rank not in journals), None)) is not None:
         raise RollbackNeededError(
             f"the journal of rank {missing} was lost, and so was its copy on another node"
         )
-    stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
+    try:
+        return _plan_with_donors(survivors, journals, world)
+    except RollbackNeededError:
+        if not any(journal.get("tokens") for journal in journals.values()):
+            raise
+    return _plan_with_versions([journals[rank] for rank in range(world)], set(versions))
+
+
+def _start(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:
+    """Return the last step that a replay computes, and why."""
     start, why = max([(UNWATCHED_STEPS, "the job's first steps are always computed again"), *stops])
     if start >= target:
-        raise RollbackNeededError(f"step {target} can't be skipped: {why}")
+        raise RollbackNeededError(f"step {start} can't be skipped: {why}")
+    return start, why
+
+
+def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Stamp]) -> ReplayPlan:
+    tokens = [
+        {step: token for step, token in one.get("tokens", ()) if Stamp(one["rank"], step, token) in versions}
+        for one in journals
+    ]
+    if not all(tokens):
+        raise RollbackNeededError(
+            f"the state of rank {tokens.index({})} has no replica, and no living node has a version of it "
+            "from the mirror"
+        )
+    if not (common := set(tokens[0]).intersection(*tokens)):
+        raise RollbackNeededError("the mirror has no step of which all ranks' versions have survived")
+    target = max(common)
+    # Also the stops after the target count: such a stop may be the discovery of earlier, unseen changes.
+    start, why = _start([(step, why) for one in journals for step, why in one["stops"]], target)
+    return ReplayPlan(
+        start=start,
+        why_start=why,
+        target=target,
+        groups=list(range(len(journals))),
+        donors=[],
+        sources={},
+        mirrored=True,
+        tokens=[found[target] for found in tokens],
+    )
+
+
+def _plan_with_donors(
+    survivors: Mapping[int, RescueReport], journals: Mapping[int, JournalSummary], world: int
+) -> ReplayPlan:
+    target = max(report["step"] for report in survivors.values())
+    stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
+    start, why = _start(stops, target)
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
     newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
     if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):
@@ -120,7 +180,16 @@ def nodes_of(places: Sequence[Sequence[int]]) -> list[int]:
     return [machine if several_machines else namespace for machine, namespace in places]
 
 
-def neighbours_of_all(nodes: Sequence[int]) -> list[tuple[int, int]]:
+def failure_domains(nodes: Sequence[Hashable], zones: Sequence[str]) -> Sequence[Hashable]:
+    """Return for each rank what its copies must be outside of: its zone, or else its node.
+
+    Zones count only if all are known and none has more than half of the ranks. Otherwise some copies would
+    have to stay in their zone, and might stay on their node.
+    """
+    return zones if all(zones) and 2 * max(Counter(zones).values()) <= len(zones) else nodes
+
+
+def neighbours_of_all(nodes: Sequence[Hashable]) -> list[tuple[int, int]]:
     """Return for each rank the rank that mirrors it, and the one that it mirrors, given each rank's node.
 
     Both are on other nodes, unless one node has more than half of the ranks.

@@ -8,6 +8,7 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING
 
+from .mirror.slot import Stamp, read_stamp
 from .rescue import read_offsets
 from .state import marks
 
@@ -84,7 +85,10 @@ class RankReplay:
         log.on_refusal = lambda why: self.enter("refused", why)
         try:
             self._journal.seek(0)
-            log.first_run = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
+            records = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
+            # The mirror's version may be older than the journal. A job that is not deterministic can
+            # repeat one step from equal weights, but not more.
+            log.first_run = {step: record for step, record in records.items() if step <= self._target + 1}
         except Exception as error:  # a damaged pickle raises almost anything
             log.refuse(f"the journal is damaged: {error}")
         log.skipping, self._first_skipped = True, log.step + 1
@@ -96,7 +100,10 @@ class RankReplay:
             offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
             groups = self._sources or [group for group, found in offsets.items() for _ in found]
             sources = [(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)]
-            state.load(sources, log.first_run[log.step].buffers)
+            is_version = self._is_version(hook)
+            state.load(sources, log.first_run[log.step].buffers, checksums=not is_version)
+            if is_version != self._is_version(hook):
+                raise ValueError("the mirror's version was overwritten while it was read")
             hook.late.install(log.first_run[log.step].large_results)
         except Exception as error:
             log.refuse(f"the rescued tensors can't be installed: {error}")
@@ -110,6 +117,14 @@ class RankReplay:
         hook.report_comparison()
         log.skipping = False
         self.enter("proving")
+
+    def _is_version(self, hook: RankHook) -> bool:
+        """Return whether the tensors are this rank's version of the target, from the run that the journal is
+        of. Any other file must have checksums.
+        """
+        assert hook.gate is not None
+        wanted = Stamp(hook.gate.own.rank, self._target, hook.log.first_run[self._target].token)
+        return all(read_stamp(file.fileno()) == wanted for file in self._tensors.values())
 
     def _end(self, hook: RankHook, phase: str) -> None:
         for file in (self._journal, *self._tensors.values()):

@@ -10,11 +10,14 @@ from typing import IO, TYPE_CHECKING
 from .journal import StepRecord
 from .plan import RescueReport
 from .state import devices
+from .state.training_state import offsets_trailer
 
 if TYPE_CHECKING:
     from .hook import RankHook
 
 _UPDATE_SECONDS = 30
+_MIRRORED_UPDATE_SECONDS = 1
+"""A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
 
 
 class RankRescue:
@@ -35,14 +38,18 @@ class RankRescue:
         """Stop the rank, which must have a gate, and write its journal and the one that it mirrors."""
         hook, log, gate = self._hook, self._hook.log, self._hook.gate
         assert gate is not None
+        if hook.mirror:
+            hook.mirror.stop()
         if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
-            unusable = "the rank's last replay is not proven yet"
+            distrust = unusable = "the rank's last replay is not proven yet"
         else:
-            self.stopped = self.stopped or hook.update.acquire(timeout=_UPDATE_SECONDS)
+            seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
+            self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
+            distrust = hook.ban
             unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
         if not unusable and hook.state.replaced():
             unusable = "the script has replaced the `.data` of a parameter"
-        if not unusable and not self._unexplained:
+        if not (distrust if hook.mirror else unusable) and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
                 self._unexplained = hook.kept.unexplained(of_all=True)
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
@@ -57,6 +64,8 @@ class RankRescue:
         )
         if self._unexplained:  # another donor would not help: this rank's own replay would lack that write
             report["own"]["stops"] += [(report["step"] + ahead, self._unexplained) for ahead in (0, 1)]
+        if distrust and hook.mirror:  # its versions are no better than its living state
+            report["own"]["stops"].append((report["step"] + 1, distrust))
         interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
         pickle.dump({log.step: interrupted, **gate.own.records}, own)
         pickle.dump(gate.mirrored.records.copy(), mirrored)
@@ -81,8 +90,7 @@ class RankRescue:
             raise ValueError(
                 f"the state directory has no room for {size >> 20} MiB: {error.strerror}"
             ) from None
-        offsets = json.dumps(hook.state.save(file)).encode()
-        file.write(offsets + len(offsets).to_bytes(8, "little"))
+        file.write(offsets_trailer(hook.state.save(file)))
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ..plan import neighbours_of_all, nodes_of
+from ..plan import failure_domains, neighbours_of_all, nodes_of
 from .links import GateOffError, PeerLinks
 
+ZONE_VARIABLE = "CWSNAP_ZONE"
 _TOKEN_BYTES = 16
 _HELLO = struct.Struct(f"<{_TOKEN_BYTES}sI")
 """A rank's first message: the token of the rank that it has dialled, and its own rank."""
@@ -73,7 +74,8 @@ class Rendezvous:
         rank, world, token = self._rank, self._world, os.urandom(_TOKEN_BYTES)
         host, listener = _listen(self._store, world)
         with listener:
-            own = {"place": _place(), "address": [host, listener.getsockname()[1], token.hex()]}
+            address = [host, listener.getsockname()[1], token.hex()]
+            own = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
             self._store.set(f"{self._prefix}rank/{rank}", json.dumps(own))
             if rank == 0:
                 self._assign_peers()
@@ -96,7 +98,8 @@ class Rendezvous:
             self._read(f"rank/{rank}", f"rank {rank} has not called the optimizer") for rank in range(world)
         ]
         nodes = nodes_of([one["place"] for one in ranks])
-        for rank, (following, previous) in enumerate(neighbours_of_all(nodes)):
+        domains = failure_domains(nodes, [one.get("zone", "") for one in ranks])
+        for rank, (following, previous) in enumerate(neighbours_of_all(domains)):
             dialled = {following, *((rank + distance) % world for distance in distances(world))}
             dial = [[other, ranks[other]["address"]] for other in sorted(dialled)]
             told = {"next": following, "previous": previous, "dial": dial}

@@ -20,8 +20,12 @@ from .rendezvous import Peers, Rendezvous, distances
 PATIENCE_VARIABLE = "CWSNAP_SAME_STEP_GATE_S"
 _LEAST_PATIENCE, _MOST_PATIENCE, _PATIENCE_IN_STEPS = 10.0, 120.0, 10
 """A job whose ranks don't all step stands still for that long, once. So it stays far below NCCL's timeout."""
-_VOTE = struct.Struct("<qqq")
-"""The step, the position of its optimizer, and the number that the sender has heard from all so far."""
+_VOTE = struct.Struct("<qqqq")
+"""The step, the position of its optimizer, the number that the sender has heard from all so far, and the
+lowest vote on the mirror that it has heard.
+"""
+NOT_READY = -1
+"""A rank's vote against a new version of the mirror. It is lower than any other vote."""
 _PRIME = (1 << 53) - 111
 """Fingerprints stay below this, so that every reader of JSON keeps them exact."""
 
@@ -38,6 +42,8 @@ class StepGate:
         self.own, self.mirrored = StepJournal(rank), StepJournal(rank)
         self.off = ""
         """Why the gate is off. Records then go only into the rank's own journal."""
+        self.mirror_vote = NOT_READY
+        """A rank sets its own vote before the gate, and finds the lowest of all ranks afterwards."""
         self._peers: Peers | None = None
         self._passed_at: deque[float] = deque(maxlen=4)
         try:
@@ -66,6 +72,8 @@ class StepGate:
         """
         for step, record in records.items():
             self.own.add(step, record)
+        own_vote = self.mirror_vote
+        self.mirror_vote = NOT_READY
         if self.off or self._peers is None:
             return 0
         links, following, previous = self._peers
@@ -73,7 +81,7 @@ class StepGate:
             links.send(following, pickle.dumps(records))
             for step, record in pickle.loads(links.receive(previous, patience)).items():  # noqa: S301
                 self.mirrored.add(step, record)
-            return self._vote(max(records), optimizer, number, patience)
+            return self._vote(max(records), optimizer, number, own_vote, patience)
         except GateOffError as error:
             self.turn_off(str(error))
         except SystemExit:  # from a signal handler
@@ -93,17 +101,22 @@ class StepGate:
         if self._peers:
             self._peers.links.turn_off(why)
 
-    def _vote(self, step: int, optimizer: int, number: int, patience: float) -> int:
+    def _vote(self, step: int, optimizer: int, number: int, mirror_vote: int, patience: float) -> int:
         """A dissemination barrier, of log2(ranks) rounds."""
         assert self._peers
         links, rank = self._peers.links, self.own.rank
         for distance in distances(self.world):
             other = (rank - distance) % self.world
-            links.send((rank + distance) % self.world, _VOTE.pack(step, optimizer, number))
-            its_step, its_optimizer, its_number = _VOTE.unpack(links.receive(other, patience))
+            links.send((rank + distance) % self.world, _VOTE.pack(step, optimizer, number, mirror_vote))
+            its_step, its_optimizer, its_number, its_vote = _VOTE.unpack(links.receive(other, patience))
             if (its_step, its_optimizer) != (step, optimizer):
                 raise GateOffError(f"the ranks {other} and {rank} call different optimizers")
             number = number if its_number == number else 0
+            mirror_vote = min(mirror_vote, its_vote)
+        self.mirror_vote = mirror_vote
+        if mirror_vote != NOT_READY:
+            self.own.versions.append(step)
+            self.mirrored.versions.append(step)
         return number
 
     def _patience(self) -> float:

@@ -13,6 +13,8 @@ from . import marks
 
 _ROW_WORDS = 1021
 _WHOLE_BYTES = 1 << 16
+_PINNED_FOR_ALL_GPUS = 1
+"""cudaHostRegisterPortable."""
 
 
 def on_host(tensor: Any) -> bool:
@@ -111,6 +113,37 @@ def own_streams(tensors: Sequence[Any], after: Sequence[Any]) -> Iterator[None]:
             stack.enter_context(torch.cuda.stream(torch.cuda.Stream(device)))
         yield
         wait_for_streams(tensors)
+
+
+@contextmanager
+def copying(tensors: Sequence[Any]) -> Iterator[list[Any]]:
+    """Read these tensors on new streams, after all that is queued for them. Afterwards the yielded list has
+    the events that follow those reads.
+    """
+    streams = {device: torch.cuda.Stream(device) for device in _gpus(tensors)}
+    events: list[Any] = []
+    with ExitStack() as stack:
+        for device, stream in streams.items():
+            stream.wait_stream(torch.cuda.current_stream(device))
+            stack.enter_context(torch.cuda.stream(stream))
+        yield events
+    events += [stream.record_event() for stream in streams.values()]
+
+
+def gpu_of(tensors: Sequence[Any]) -> Any:
+    """Return a GPU that has some of these tensors, or None."""
+    return next(iter(_gpus(tensors)), None)
+
+
+def pin(address: int, size: int, gpu: Any) -> bool:
+    """Pin memory, so that copies from a GPU don't hold up the host. Return whether the driver has agreed."""
+    with torch.cuda.device(gpu):
+        return not int(torch.cuda.cudart().cudaHostRegister(address, size, _PINNED_FOR_ALL_GPUS))
+
+
+def unpin(address: int, gpu: Any) -> None:
+    with torch.cuda.device(gpu):
+        torch.cuda.cudart().cudaHostUnregister(address)
 
 
 def random_states() -> list[bytes]:

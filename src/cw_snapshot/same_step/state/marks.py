@@ -95,6 +95,22 @@ def bytes_of(tensor: Any) -> memoryview:
     return memoryview(array).cast("B")[: dense.nbytes]
 
 
+def as_bytes(tensor: Any) -> Any:
+    """Return a tensor's bytes in row order, as a tensor on the same device.
+
+    :raises TypeError: it has no plain bytes, or its memory has been freed.
+    """
+    dense = local(tensor).detach()
+    if not is_plain(dense) or (dense.nbytes and not _UNPATCHED.data_ptr(dense)):
+        raise TypeError(f"a {type(dense).__name__} with layout {dense.layout} has no plain bytes")
+    dense = dense.resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def memory_at(address: int, size: int) -> memoryview:
+    return memoryview(_MEMORY.from_address(address)).cast("B")[:size]
+
+
 def part_of(tensor: Any, begin: int, count: int) -> memoryview | None:
     """Return the bytes of some elements of a host tensor, which must outlive them. None if it has gaps."""
     if not (tensor.is_contiguous() and (address := _UNPATCHED.data_ptr(tensor))):

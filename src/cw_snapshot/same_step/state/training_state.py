@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import operator
 import pickle
 import threading
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import IO, Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import IO, Any, NamedTuple
 
 import torch
 
@@ -20,6 +21,19 @@ _LEAST_SLICE, _SLICES = 256, 4096
 _TURNS = 8
 """Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
 _SMALL_BUFFER_BYTES = 1 << 16
+
+
+class SavedEntry(NamedTuple):
+    """One entry of a file of tensors: its pickled header, and the tensors whose bytes follow that."""
+
+    header: bytes
+    tensors: list[Any]
+
+
+def offsets_trailer(offsets: Sequence[int]) -> bytes:
+    """Return the end of a file of tensors, given the offset of each entry."""
+    text = json.dumps(offsets).encode()
+    return text + len(text).to_bytes(8, "little")
 
 
 class TrainingState:
@@ -43,6 +57,8 @@ class TrainingState:
         """How many of this step's writes an installed storage holds. It is hollow until they have passed."""
         self.written: list[Any] = []
         """The GPUs' events after the last write."""
+        self.copied: list[Any] = []
+        """The GPUs' events after the mirror's copy of the state."""
         self._averages: list[Any] = []
         self._leaves: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._storages: list[Any] = []
@@ -157,6 +173,11 @@ class TrainingState:
         """Tell whether a parameter has got other memory, as by `weight.data = …`, which is no operator."""
         return not all(map(operator.is_, map(marks.storage_of, self.parameters), self._storages))
 
+    def await_copy(self) -> None:
+        """Call this before a write of the state, which the mirror may still be copying from a GPU."""
+        for event in self.copied:
+            event.synchronize()
+
     def begin_step(self) -> None:
         self.writes.clear()
         self.written = devices.mark_streams(self.parameters)
@@ -199,19 +220,33 @@ class TrainingState:
             for entry in self._entries():
                 offsets.append(file.tell())
                 data = {name: marks.bytes_of(one) for name, one in entry.items() if torch.is_tensor(one)}
-                headers = {name: ("value", value) for name, value in entry.items()}
-                for name, values in data.items():
-                    key = id(marks.storage_of(entry[name]))
-                    writes = max(self.writes[key], self.ahead.get(key, 0))
-                    headers[name] = ("tensor", (_form(entry[name]), zlib.crc32(values), writes))
-                pickle.dump(headers, file)
+                file.write(self._header(entry, {name: zlib.crc32(values) for name, values in data.items()}))
                 for values in data.values():
                     file.write(values)
         return offsets
 
-    def load(self, sources: Sequence[tuple[IO[bytes], int]], buffers: Sequence[bytes]) -> None:
+    def saved_entries(self) -> list[SavedEntry]:
+        """Return what `save` would write, but without checksums, which cost several times a copy."""
+        return [
+            SavedEntry(self._header(entry, {}), [one for one in entry.values() if torch.is_tensor(one)])
+            for entry in self._entries()
+        ]
+
+    def _header(self, entry: Mapping[str, Any], checksums: Mapping[str, int]) -> bytes:
+        headers = {name: ("value", value) for name, value in entry.items()}
+        for name, value in entry.items():
+            if torch.is_tensor(value):
+                key = id(marks.storage_of(value))
+                writes = max(self.writes[key], self.ahead.get(key, 0))
+                headers[name] = ("tensor", (_form(value), checksums.get(name), writes))
+        return pickle.dumps(headers)
+
+    def load(
+        self, sources: Sequence[tuple[IO[bytes], int]], buffers: Sequence[bytes], *, checksums: bool = True
+    ) -> None:
         """Overwrite each parameter and its optimizer state from a donor's file at an offset, and the buffers.
 
+        :param checksums: false for a version of the mirror, which has none.
         :raises ValueError: the file is damaged, or its state has another form.
         """
         entries = list(self._entries())
@@ -232,7 +267,7 @@ class TrainingState:
                     continue
                 tensor, (form, checksum, writes) = entry[name], header
                 data = file.read(marks.local(tensor).nbytes)
-                if (form, checksum) != (_form(tensor), zlib.crc32(data)):
+                if (form, checksum) != (_form(tensor), zlib.crc32(data) if checksums else None):
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
                 marks.overwrite(tensor, data)
                 if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:

@@ -1,0 +1,85 @@
+"""A slot in a rank's address space, and copying the rank's state into it."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from ..state import devices, marks
+from ..state.training_state import SavedEntry, offsets_trailer
+from .slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, Stamp, parse_stamp
+
+# Python's `mmap` would keep a descriptor open, which a loader's workers would inherit.
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_LIBC.mmap.restype = ctypes.c_ssize_t
+_LIBC.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+_LIBC.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
+_LIBC.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+_MAP_POPULATE = 0x8000
+_OFFSET_BYTES = 24
+"""Room for one entry's offset as JSON."""
+
+
+def bytes_needed(entries: Sequence[SavedEntry]) -> int:
+    """Return the least size of a slot for these entries."""
+    tensors = (marks.local(tensor) for entry in entries for tensor in entry.tensors)
+    headers = sum(len(entry.header) + _OFFSET_BYTES for entry in entries)
+    return BODY_OFFSET + headers + _OFFSET_BYTES + sum(tensor.nbytes for tensor in tensors)
+
+
+class MappedSlot:
+    """:param gpu: the device for which the memory is pinned, or None."""
+
+    def __init__(self, descriptor: int, gpu: Any) -> None:
+        self.size = os.fstat(descriptor).st_size
+        protection = mmap.PROT_READ | mmap.PROT_WRITE
+        self._address = _LIBC.mmap(
+            None, self.size, protection, mmap.MAP_SHARED | _MAP_POPULATE, descriptor, 0
+        )
+        if self._address == -1:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        # A child must not have the slot: a take would find it there after the rank has detached.
+        _LIBC.madvise(self._address, self.size, mmap.MADV_DONTFORK)
+        self._gpu = gpu if gpu is not None and devices.pin(self._address, self.size, gpu) else None
+
+    @property
+    def is_pinned(self) -> bool:
+        return self._gpu is not None
+
+    @property
+    def stamp(self) -> Stamp | None:
+        return parse_stamp(ctypes.string_at(self._address, STAMP_BYTES))
+
+    def set_stamp(self, stamp: Stamp | None) -> None:
+        self._put(0, stamp.pack() if stamp else NO_STAMP)
+
+    def fill(self, entries: Sequence[SavedEntry]) -> None:
+        """Clear the stamp, and copy the entries. Copies from a GPU are only queued on the current stream."""
+        self.set_stamp(None)
+        # This tensor must not last: the hook would take it for one of the script's.
+        memory = torch.frombuffer(marks.memory_at(self._address, self.size), dtype=torch.uint8)
+        offsets = []
+        offset = BODY_OFFSET
+        for entry in entries:
+            offsets.append(offset)
+            self._put(offset, entry.header)
+            offset += len(entry.header)
+            for tensor in entry.tensors:
+                source = marks.as_bytes(tensor)
+                memory[offset : offset + len(source)].copy_(source, non_blocking=self.is_pinned)
+                offset += len(source)
+        trailer = offsets_trailer(offsets)
+        self._put(self.size - len(trailer), trailer)
+
+    def close(self) -> None:
+        if self._gpu is not None:
+            devices.unpin(self._address, self._gpu)
+        _LIBC.munmap(self._address, self.size)
+
+    def _put(self, offset: int, data: bytes) -> None:
+        ctypes.memmove(self._address + offset, data, len(data))

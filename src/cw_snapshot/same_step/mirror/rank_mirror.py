@@ -1,0 +1,225 @@
+"""Makes the versions of a rank's state, which the node's agent sends on (docs/internals/mirror.md).
+
+Invariant: a slot is overwritten only after all ranks have voted that a version in their other slot is on a
+second node. So one version is always whole everywhere. Nothing here waits for an agent, and no error here
+reaches the script.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from ..gate.step_gate import NOT_READY
+from ..plan import UNWATCHED_STEPS
+from ..state import devices
+from ..state.training_state import TrainingState
+from .mapped_slot import MappedSlot, bytes_needed
+from .slot import STAMP_BYTES, Stamp, parse_stamp
+
+MIRROR_VARIABLE = "CWSNAP_MIRROR"
+_SPARE_BYTES = 1 << 16
+"""For counters whose pickles grow."""
+_RECENT = 8
+"""The number of versions that the reported costs are taken from."""
+
+
+def is_wanted() -> bool:
+    return os.environ.get(MIRROR_VARIABLE) == "1"
+
+
+class RankMirror:
+    """The main thread votes and saves. The control socket's thread attaches, detaches and stops."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._lock = threading.RLock()
+        self._slots: list[MappedSlot] = []
+        self._channel: socket.socket | None = None
+        self._made: list[Stamp | None] = [None, None]
+        """The version that this process has put into each slot."""
+        self._acknowledged: deque[Stamp | None] = deque(maxlen=2)
+        self._copy: threading.Thread | None = None
+        """Stamps a slot once its copy from a GPU has ended."""
+        self._stopped = False
+        self._error = ""
+        self._slot_bytes = 0
+        self._safe_step = 0
+        """The step of the newest version that all ranks have on a second node, by the last vote."""
+        self._saved_steps: deque[int] = deque(maxlen=_RECENT)
+        self._stalls: deque[float] = deque(maxlen=_RECENT)
+        os.register_at_fork(after_in_child=self._forget)
+
+    def attach(self, channel: int, slots: Sequence[int]) -> None:
+        """Begin to use the agent's channel and two slots. The caller closes these descriptors.
+
+        :raises ValueError: the slots are too small.
+        """
+        with ExitStack() as on_failure:
+            # Without the lock: mapping and pinning take seconds, and the main thread must not wait.
+            mapped = []
+            for descriptor in slots:
+                mapped.append(MappedSlot(descriptor, devices.gpu_of(self._state.parameters)))
+                on_failure.callback(mapped[-1].close)
+            if len(mapped) != len(self._made) or not 0 < self._slot_bytes <= min(one.size for one in mapped):
+                raise ValueError(f"the mirror needs two slots of {self._slot_bytes} bytes")
+            self.detach()
+            with self._lock:
+                self._channel = socket.socket(fileno=os.dup(channel))
+                self._channel.setblocking(False)  # whatever default timeout the script has set
+                self._slots = mapped
+                on_failure.pop_all()
+                self._adopt_slots()
+
+    def _adopt_slots(self) -> None:
+        """Keep the versions that this process has made, and have the agent acknowledge them again."""
+        for number, slot in enumerate(self._slots):
+            if slot.stamp != self._made[number]:
+                slot.set_stamp(None)
+                self._made[number] = None
+        if not any(stamp and stamp.step == self._safe_step for stamp in self._made):
+            self._safe_step = 0
+        for _, number in sorted((stamp.step, number) for number, stamp in enumerate(self._made) if stamp):
+            self._announce(number)
+
+    def detach(self) -> None:
+        """Give up the slots and the channel, which a snapshot must not have. The versions stay valid."""
+        with self._lock:
+            self._await_copy()
+            slots = self._slots
+            self._slots = []
+            self._acknowledged.clear()
+            if self._channel:
+                self._channel.close()
+            self._channel = None
+        for slot in slots:
+            slot.close()
+
+    def stop(self) -> None:
+        """Make no more versions, so that a recovery can choose among those that exist."""
+        with self._lock:
+            self._stopped = True
+            self._await_copy()
+
+    def vote(self) -> int:
+        """Return the step of the newest version if that is on a second node, 0 if there is no version, and
+        otherwise `NOT_READY`.
+        """
+        with self._lock:
+            self._read_channel()
+            newest = max(filter(None, self._made), key=lambda stamp: stamp.step, default=None)
+            if self._stopped or not self._slots or (newest and newest not in self._acknowledged):
+                return NOT_READY
+            return newest.step if newest else 0
+
+    def end_step(self, stamp: Stamp, vote: int, *, overlap: bool) -> None:
+        """Make the version with this stamp, unless a rank was not ready. Call this right after the update.
+
+        :param vote: the lowest vote of all ranks.
+        :param overlap: whether a GPU may copy behind the next forward pass.
+        """
+        try:
+            if vote != NOT_READY:
+                self._save(stamp, vote, overlap=overlap)
+            elif not self._slot_bytes and stamp.step >= UNWATCHED_STEPS:
+                self._ask_for(bytes_needed(self._state.saved_entries()))
+        except Exception as error:
+            self._error = f"its state can't be mirrored: {error or type(error).__name__}"
+            self.detach()
+
+    def status(self, step: int, last_stop: tuple[int, str]) -> dict[str, Any]:
+        """Return what `ps` says of the mirror after `step`."""
+        steps = list(self._saved_steps)
+        # A version is the only one that counts until the next is safe, which the one after that proves.
+        again = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
+        problem = self._error
+        if not problem and not self._safe_step:
+            problem = "no version of its state is on a second node yet"
+        elif not problem and self._safe_step <= last_stop[0]:
+            problem = f"no version is newer than step {last_stop[0]}, which can't be skipped: {last_stop[1]}"
+        return {
+            "attached": bool(self._slots),
+            "slot_bytes": self._slot_bytes,
+            "step": self._safe_step,
+            "every": max((later - earlier for earlier, later in zip(steps, steps[1:])), default=0),
+            "most_again": max([step - self._safe_step, *again]) if self._safe_step else 0,
+            "stall_s": max(self._stalls.copy(), default=0.0),
+            "pinned": any(slot.is_pinned for slot in self._slots),
+            "problem": problem,
+        }
+
+    def _save(self, stamp: Stamp, safe_step: int, *, overlap: bool) -> None:
+        begun = time.perf_counter()
+        with self._lock:
+            if self._stopped or not self._slots:
+                return
+            self._safe_step = safe_step
+            entries = self._state.saved_entries()
+            needed = bytes_needed(entries)
+            if needed > min(slot.size for slot in self._slots):
+                self._ask_for(needed)
+                self.detach()
+                return
+            steps = [made.step if made else -1 for made in self._made]
+            number = 1 - steps.index(safe_step if safe_step in steps else max(steps))
+            self._made[number] = None
+            tensors = [tensor for entry in entries for tensor in entry.tensors]
+            with devices.copying(tensors) as copied:
+                self._slots[number].fill(entries)
+            self._made[number] = stamp
+            self._state.copied = copied
+            if copied and overlap:
+                self._copy = threading.Thread(
+                    target=self._finish, args=[number, stamp, copied], name="cw-mirror", daemon=True
+                )
+                self._copy.start()
+            else:
+                self._finish(number, stamp, copied)
+        self._error = ""
+        self._saved_steps.append(stamp.step)
+        self._stalls.append(time.perf_counter() - begun)
+
+    def _finish(self, number: int, stamp: Stamp, copied: Sequence[Any]) -> None:
+        for event in copied:
+            event.synchronize()
+        self._slots[number].set_stamp(stamp)
+        self._announce(number)
+
+    def _await_copy(self) -> None:
+        if self._copy:
+            self._copy.join()
+
+    def _ask_for(self, needed: int) -> None:
+        self._slot_bytes = -(-(needed + _SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
+
+    def _announce(self, number: int) -> None:
+        if self._channel:
+            with suppress(OSError):  # the next vote finds that the agent is gone
+                self._channel.send(bytes([number]), socket.MSG_NOSIGNAL)
+
+    def _read_channel(self) -> None:
+        while self._channel:
+            try:
+                message = self._channel.recv(STAMP_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                message = b""
+            if message:
+                self._acknowledged.append(parse_stamp(message))
+            else:
+                self.detach()
+
+    def _forget(self) -> None:
+        """In a child, which has no slots, and whose copy of the channel would hide that the rank detaches."""
+        if self._channel:
+            self._channel.close()
+        self._channel = None
+        self._slots = []
