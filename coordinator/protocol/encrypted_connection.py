@@ -110,14 +110,27 @@ class EncryptedConnection:
         """Read and decrypt the next frame. Return its message type, as given to `send`, and its data, in a
         buffer that the next call overwrites.
         """
+        return self._receive(None)
+
+    def receive_into(self, target: memoryview) -> int:
+        """Decrypt the next frame, which must have the size of `target`, into that. Return its message type.
+
+        After an error, `target` may hold bytes that are not authentic.
+        """
+        return self._receive(target)[0]
+
+    def _receive(self, target: memoryview | None) -> tuple[int, memoryview]:
         head = self._read(self._head)
         kind, size = _HEAD.unpack(head)
         if size > self._most:
             raise ConnectionError("a frame is too large")
+        if target is not None and size != len(target):
+            raise ConnectionError("a frame has not the expected size")
         if len(self._sealed) < size + _TAG:
             room = 1 << (size + _TAG).bit_length()
             self._sealed, self._plain = frame_buffer(room), frame_buffer(room)
-        sealed, plain = self._sealed[: size + _TAG], self._plain[:size]
+        sealed = self._sealed[: size + _TAG]
+        plain = self._plain[:size] if target is None else target
         if size > _WAKE_BYTES and self._link.gettimeout() is None:
             self._read_large(sealed)
         else:
