@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Any
+from typing import Any, Callable
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from .readers import collectives
+from .readers.handed_values import HandedValues
+from .readers.saved_files import SavedFiles
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.kept import KeptTensors, note_write
@@ -68,6 +71,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
         super().__init__()
         self._log, self._state, self._late, self._kept = log, state, late, kept
+        self.collectives = collectives.SkippedCollectives(log)
+        self.handed, self.files = HandedValues(log, late), SavedFiles(log, late)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
@@ -102,8 +107,12 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         # What has the shape of a weight is mostly on its way into that weight, and stays followed.
         if _reads_only_shape(name) and not _of_weights(inputs[:1]):
             inputs = inputs[1:]
+        all_send = kind == "collective" and self.collectives.count(operator, call.args, call.keywords)
         worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
-        if worst == marks.CLEAN:
+        if worst == marks.CLEAN or kind == "wait":
+            return call()
+        if self.files.saver and kind in ("", "view") and not _writes_tainted(kind, call):
+            self.files.note_read(inputs)
             return call()
         if kind == "view":
             view = call()
@@ -114,7 +123,10 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 marks.mark(copy, marks.HOLLOW if log.skipping else worst)
             return view
         written = call.written()
-        if kind == "opaque" or not all(map(marks.is_plain, inputs)):
+        if any(hasattr(marks.storage_of(one), "cw_lent") for one in written):
+            log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
+        changes_state = bool(kind) and "state" in map(marks.role_of, written)
+        if kind == "opaque" or changes_state or self.files.saver or not all(map(marks.is_plain, inputs)):
             self.note_read(worst, name)
             if "state" in map(marks.role_of, written):
                 log.unusable = log.stop
@@ -122,6 +134,12 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             for tensor in marks.tensors_in(result):
                 results.taint(tensor, log.step)
             return result
+        if kind:
+            return self._of_kind(kind, all_send, call, inputs, written)
+        return self._computed(name, call, inputs, written)
+
+    def _computed(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+        """Follow an operator whose results depend on its inputs alone."""
         if not (state := [one for one in written if self._is_state(one, inputs, name)]):
             return self._journaled(name, call, inputs, written)
         devices.wait_for_streams(state)
@@ -132,7 +150,77 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 result = self._journaled(name, call, inputs, written)
                 self._state.written = devices.mark_streams(state)
                 return result
-            return self._leave_out(name, call, written, bool(operator._schema.returns))
+            return self._leave_out(name, call, written, bool(call.operator._schema.returns))
+
+    def _of_kind(
+        self, kind: str, all_send: bool, call: _OperatorCall, inputs: list[Any], written: list[Any]
+    ) -> Any:
+        """Follow a random operator or a collective. Their results are not the same on all replicas."""
+        log, name = self._log, _traits(call.operator)[0]
+        if any(not marks.role_of(one) and _is_old(one, log.step) for one in written):
+            log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
+        if kind == "random":
+            result = self._drawn(name, call, inputs, written)
+        elif all_send:
+            result = self._exchanged(name, call, inputs, written)
+        else:
+            self.handed.supply([one for one in inputs if marks.level_of(one)], name)
+            result = call()
+        for tensor in marks.tensors_in([result, written]):
+            marks.storage_of(tensor).cw_of_weights = False
+        return result
+
+    def _drawn(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+        """Journal a random operator, and the generators as it leaves them."""
+        log, before = self._log, results.random_states()
+        own = [one for one in (*call.args, *call.keywords.values()) if isinstance(one, torch.Generator)]
+        hollow = marks.HOLLOW in map(marks.level_of, inputs)
+        result = self._journaled(name, call, inputs, written)
+        note = log.expect(key := (name, "generators"), name)
+        if note is not None and (log.skipping or hollow):
+            results.set_random_states(note[0])
+            for generator, state in zip(own, note[1]):
+                generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+        else:
+            note = (
+                results.changed_random_states(before),
+                [bytes(marks.bytes_of(one.get_state())) for one in own],
+            )
+        log.notes.append((key, note))
+        return result
+
+    def _exchanged(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+        """Journal a collective that all ranks skip. It may still be running, so no value is read."""
+        log, returns_work = self._log, call.operator.namespace == "c10d"
+        self._late.note(inputs, name, written)
+        note = log.expect(name, name)
+        self.collectives.note_skippable(call.operator, call.args, call.keywords)
+        if log.skipping:
+            log.notes.append((name, note))
+            result = _rebuild(note, written, log.step, len(log.notes) - 1)
+            return collectives.finished(call.operator, call.args[0]) if returns_work else result
+        if marks.HOLLOW in map(marks.level_of, inputs):  # the other ranks may have their values
+            self.note_read(marks.HOLLOW, name)
+        result = call()
+        for tensor in marks.tensors_in([result, written]):
+            marks.mark(tensor, marks.TAINTED)
+        log.notes.append((name, self._describe(None if returns_work else result, written)))
+        return result
+
+    def read(self, tensor: Any, method: str, call: Callable[[], Any]) -> Any:
+        """Run a method of a tainted tensor that hands out its values without an operator."""
+        if self.files.saver:
+            self.files.note_read([tensor])
+        elif method in ("numpy", "tolist") and marks.is_plain(tensor):
+            return self.handed.read(tensor, f"Tensor.{method}", call)
+        else:
+            self.note_read(marks.level_of(tensor), f"Tensor.{method}")
+        return call()
+
+    def end_step(self) -> None:
+        """Make the step a stop if an array or a file of it is not as a replay needs it."""
+        self.handed.check_loans()
+        self.files.check_step()
 
     def note_read(self, level: int, reader: str) -> None:
         """Note that values of this level go where a replay can't follow them."""
@@ -144,7 +232,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
         """Tell whether a tensor that is about to be written is rescued. A moving average becomes so here."""
         log, storage, role = self._log, marks.storage_of(tensor), marks.role_of(tensor)
-        if not role and getattr(storage, "cw_step", log.step) < log.step - 1:
+        if not role and _is_old(tensor, log.step):
             if not _only_weights(inputs):
                 log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
                 return False
@@ -219,7 +307,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _without_values(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
         """Run an operator on the way to a write that will be left out. Its results are hollow."""
         log = self._log
-        if not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
+        is_random = _traits(call.operator)[1] == "random"
+        if is_random or not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         if not (made := marks.tensors_in([result := call(), written])):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
@@ -255,9 +344,22 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
     if operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in str(operator):
         return str(operator), "view", writes
     if operator.namespace == "c10d":  # their schemas don't say that they write their first argument
-        return str(operator), "opaque", [(0, "")]
-    opaque = "c10d" in operator.namespace or torch.Tag.nondeterministic_seeded in operator.tags
-    return str(operator), "opaque" if opaque else "", writes
+        writes = [(0, "")]
+    if collectives.is_collective(operator):
+        return str(operator), "collective", writes
+    if "c10d" in operator.namespace:
+        waits = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
+        return str(operator), "wait" if waits else "opaque", writes
+    return str(operator), "random" if torch.Tag.nondeterministic_seeded in operator.tags else "", writes
+
+
+def _is_old(tensor: Any, step: int) -> bool:
+    """Tell whether a tensor has been tainted since before the last step."""
+    return bool(getattr(marks.storage_of(tensor), "cw_step", step) < step - 1)
+
+
+def _writes_tainted(kind: str, call: _OperatorCall) -> bool:
+    return kind != "view" and any(map(marks.level_of, call.written()))
 
 
 @functools.cache

@@ -43,6 +43,8 @@ class RunningReplay(Protocol):
     number: int
     phase: str
 
+    def may_begin(self, hook: RankHook) -> bool: ...
+
     def advance(self, hook: RankHook) -> None: ...
 
     def end_if_late(self, hook: RankHook) -> None: ...
@@ -193,6 +195,9 @@ class RankHook:
             position = next((at for at, one in enumerate(self.state.optimizers) if one is optimizer), -1)
             self._last_optimizers.append(position)
             request = self.replay or (self.comparison if self.comparison and self.comparison.hold else None)
+            if self.replay and not self.replay.may_begin(self):
+                request = None
+            gate.collectives = self.glue.collectives.digest()
             gate.mirror_vote = (
                 self.mirror.vote() if self.mirror and self._may_be_target(record) else NOT_READY
             )
@@ -234,6 +239,7 @@ class RankHook:
                 if state.replaced():
                     log.cannot_skip("the script replaces the `.data` of a parameter")
                     log.unusable = log.stop
+                self.glue.end_step()
                 stops = self._stops()
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 import threading
 import types
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from typing import Any, Callable
 import torch
 
 from .hook import STEP, RankHook
+from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD
 from .state import marks
 from .state.call_values import flatten
@@ -34,6 +36,7 @@ class _Patches:
         self.running = ""
         """The kind of the region that runs."""
         self._wrappers: set[types.CodeType] = set()
+        self._libraries = LibraryPatches(self.as_save, self.as_generate)
 
     @property
     def in_glue(self) -> bool:
@@ -157,6 +160,8 @@ class _Patches:
         if self.forked or not _is_distributed():
             return call()
         hook.meet_optimizer(optimizer)  # an inner one too
+        with hook.log.guard:
+            self._libraries.renew()
         if self.running not in ("", STEP):
             hook.log.forbid(f"{STEP} is called inside {self.running}")
         if not self.in_glue:
@@ -203,10 +208,39 @@ class _Patches:
             if not _is_traced() and self.journals:
                 # A GPU's backward pass runs in threads of its own, which belong to the region.
                 other = threading.get_ident() != self.thread and torch._C._current_graph_task_id() < 0
-                if other or self.in_glue:
+                if other or (self.in_glue and name == "retain_grad"):
                     level = marks.TAINTED if name == "retain_grad" else marks.level_of(tensor)
                     self.hook.glue.note_read(level, f"Tensor.{name}")
+                elif self.in_glue and marks.level_of(tensor) and not compares_addresses(sys._getframe(1)):
+                    return self.hook.glue.read(
+                        tensor, name, functools.partial(plain, tensor, *args, **kwargs)
+                    )
             return plain(tensor, *args, **kwargs)
+
+        return patched
+
+    def as_save(self, saver: str, plain: Callable[..., Any], *names: str) -> Any:
+        """:param names: of the first two parameters, which are the value and the file."""
+        files = self.hook.glue.files
+
+        @self._wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if not _is_traced() and self.journals and self.in_glue and not (self.hook.ban or files.saver):
+                value, path = map({**dict(zip(names, args)), **kwargs}.get, names)
+                if isinstance(path, (str, os.PathLike)):
+                    return files.save(saver, value, path, functools.partial(plain, *args, **kwargs))
+            return plain(*args, **kwargs)
+
+        return patched
+
+    def as_generate(self, plain: Callable[..., Any]) -> Any:
+        """One region in place of one for each token. Callbacks must not be skipped, so they prevent that."""
+
+        @self._wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if _is_traced() or not self.in_glue or self.hook.ban or has_callbacks(args[1:], kwargs):
+                return plain(*args, **kwargs)
+            return self._run(FORWARD, plain, args, kwargs, [args[0]])
 
         return patched
 
@@ -267,6 +301,7 @@ def install() -> RankHook:
         setattr(torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
     for name in _READERS:
         setattr(torch.Tensor, name, patches.as_reader(name))
+    torch.save = torch.serialization.save = patches.as_save("torch.save", torch.save, "obj", "f")
     torch.Tensor.data = patches.as_data(torch._C.TensorBase.data)
     torch.utils.swap_tensors = patches.as_swap(torch.utils.swap_tensors)
     torch.distributed.Work.wait = patches.as_wait(torch.distributed.Work.wait)

@@ -6,7 +6,7 @@ import gc
 import json
 import pickle
 from collections.abc import Mapping, Sequence
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Callable
 
 from .mirror.slot import Stamp, read_stamp
 from .rescue import read_offsets
@@ -44,6 +44,7 @@ class RankReplay:
         self.number, (self._start, self._target), self._sources = number, steps, sources
         self._journal, self._tensors, self._progress = journal, tensors, progress
         self._first_skipped = 0
+        self._files_are_there: Callable[[int], bool] | None = None
         self.enter("waiting")
 
     def enter(self, phase: str, why: str = "") -> None:
@@ -51,6 +52,20 @@ class RankReplay:
         line = {"phase": phase, "why": why, "first_skipped": self._first_skipped}
         self._progress.write(json.dumps(line).encode() + b"\n")
         self._progress.flush()
+
+    def may_begin(self, hook: RankHook) -> bool:
+        """Return whether to vote for the plan now: not before the last save whose file is lacking."""
+        step = hook.log.step
+        if self.phase != "waiting" or not self._start <= step < self._target:
+            return True
+        if self._files_are_there is None:
+            try:
+                self._journal.seek(0)
+                records = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
+                self._files_are_there = hook.glue.files.check_for(records, self._target)
+            except Exception:  # `_skip` refuses a damaged journal
+                return True
+        return self._files_are_there(step)
 
     def advance(self, hook: RankHook) -> None:
         """Go on at the end of a step. Outside of skipped steps, all ranks must have this plan."""

@@ -6,8 +6,8 @@ A step is a stop if:
   user's modules lead to;
 - a region changes its input or the weights, raises an exception, or returns something that can't be pickled;
 - a backward pass computes the gradient of a tensor that is no parameter;
-- the glue hands tainted tensors to NumPy, a file, a collective or a random operator, or makes a sparse or
-  quantized tensor of them;
+- the glue prints tainted tensors, takes their address, or makes a sparse or quantized tensor of them;
+- the glue hands them to NumPy, a file or a collective beyond what the modules of `readers/` allow;
 - the glue writes gradients, activations or noise into the weights or a large running value, or replaces a
   parameter's `.data`;
 - the script keeps a large result of the step beyond the next one;
@@ -112,6 +112,10 @@ class StepLog:
         if self.first_run:
             self.refuse(why)
         self.ban = self.ban or why + (_users_line() if at_line else "")
+
+    def is_next(self, key: Any) -> bool:
+        """Tell whether the first run has made this call at this point."""
+        return len(self.notes) < len(self._expected) and bool(self._expected[len(self.notes)][0] == key)
 
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""

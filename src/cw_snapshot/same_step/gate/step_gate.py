@@ -20,10 +20,12 @@ from .rendezvous import Peers, Rendezvous, distances
 PATIENCE_VARIABLE = "CWSNAP_SAME_STEP_GATE_S"
 _LEAST_PATIENCE, _MOST_PATIENCE, _PATIENCE_IN_STEPS = 10.0, 120.0, 10
 """A job whose ranks don't all step stands still for that long, once. So it stays far below NCCL's timeout."""
-_VOTE = struct.Struct("<qqqq")
-"""The step, the position of its optimizer, the number that the sender has heard from all so far, and the
-lowest vote on the mirror that it has heard.
+_VOTE = struct.Struct("<qqqqq")
+"""The step, the position of its optimizer, the number that the sender has heard from all so far, the
+lowest vote on the mirror that it has heard, and the digest of skippable collectives that all have so far.
 """
+_UNEQUAL = -1
+_UNEVEN = "a collective reads weights, gradients or activations on some ranks only"
 NOT_READY = -1
 """A rank's vote against a new version of the mirror. It is lower than any other vote."""
 _PRIME = (1 << 53) - 111
@@ -44,6 +46,8 @@ class StepGate:
         """Why the gate is off. Records then go only into the rank's own journal."""
         self.mirror_vote = NOT_READY
         """A rank sets its own vote before the gate, and finds the lowest of all ranks afterwards."""
+        self.collectives = 0
+        """A rank sets `SkippedCollectives.digest` before the gate. Unequal ones make a stop."""
         self._peers: Peers | None = None
         self._passed_at: deque[float] = deque(maxlen=4)
         try:
@@ -105,14 +109,26 @@ class StepGate:
         """A dissemination barrier, of log2(ranks) rounds."""
         assert self._peers
         links, rank = self._peers.links, self.own.rank
+        digest = self.collectives
+        self.collectives = 0
         for distance in distances(self.world):
             other = (rank - distance) % self.world
-            links.send((rank + distance) % self.world, _VOTE.pack(step, optimizer, number, mirror_vote))
-            its_step, its_optimizer, its_number, its_vote = _VOTE.unpack(links.receive(other, patience))
+            links.send(
+                (rank + distance) % self.world, _VOTE.pack(step, optimizer, number, mirror_vote, digest)
+            )
+            its_step, its_optimizer, its_number, its_vote, its_digest = _VOTE.unpack(
+                links.receive(other, patience)
+            )
             if (its_step, its_optimizer) != (step, optimizer):
                 raise GateOffError(f"the ranks {other} and {rank} call different optimizers")
             number = number if its_number == number else 0
             mirror_vote = min(mirror_vote, its_vote)
+            digest = digest if its_digest == digest else _UNEQUAL
+        if digest == _UNEQUAL:
+            # The records are sent by now. But a plan's target is a step whose gate a survivor has passed.
+            mirror_vote = NOT_READY
+            if all(at != step for at, _ in self.own.stops):
+                self.own.stops.append((step, _UNEVEN))
         self.mirror_vote = mirror_vote
         if mirror_vote != NOT_READY:
             self.own.versions.append(step)

@@ -81,6 +81,15 @@ def taint(tensor: Any, step: int) -> None:
     large_results.add(storage)
 
 
+def make_clean(storage: Any) -> None:
+    """Note that every run has all values of a large result."""
+    storage.cw_level = marks.CLEAN
+    for known in (large_results, _placed):
+        known.discard(storage)
+    for name in ("cw_step", "cw_places", "cw_of_weights"):
+        vars(storage).pop(name, None)
+
+
 class _SkippedForward(torch.autograd.Function):  # type: ignore[misc]
     """Gives a result a `grad_fn`, because scripts write `loss /= n`, which a leaf forbids."""
 

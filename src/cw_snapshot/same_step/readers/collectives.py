@@ -1,0 +1,77 @@
+"""Which collectives a replay skips. All ranks skip such a collective, or the step is a stop.
+
+A collective of all ranks in which each rank sends (`all_reduce`, `all_gather`, `reduce_scatter`,
+`all_to_all`) is journaled like any operator, and its results are tainted. A rank whose own tensors are clean
+would run it in a replay, and wait for ranks that skip it. So the ranks compare `digest` at the gate.
+
+Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
+tainted tensors to them as `HandedValues` says, so the receivers get true values.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ..step_log import StepLog
+
+_ALL_SEND = ("allreduce", "allgather", "reducescatter", "alltoall")
+
+
+def is_collective(operator: Any) -> bool:
+    return "c10d" in operator.namespace and _group_argument(operator) is not None
+
+
+def _group_argument(operator: Any) -> tuple[int, str] | None:
+    named = enumerate(one.name for one in operator._schema.arguments)
+    return next((one for one in named if one[1] in ("process_group", "group_name")), None)
+
+
+def _group_of(operator: Any, args: Any, keywords: Any) -> Any:
+    at, name = _group_argument(operator) or (0, "")
+    group = args[at] if at < len(args) else keywords[name]
+    if isinstance(group, str):
+        return dist.distributed_c10d._resolve_process_group(group)
+    return group if isinstance(group, dist.ProcessGroup) else dist.ProcessGroup.unbox(group)
+
+
+def finished(operator: Any, outputs: Any) -> Any:
+    """Return what an operator of `c10d` returns, with a `Work` that is complete."""
+    future: Any = torch.futures.Future()
+    future.set_result(outputs)
+    work = torch._C._distributed_c10d._create_work_from_future(future).boxed()
+    return work if len(operator._schema.returns) == 1 else (outputs, work)
+
+
+class SkippedCollectives:
+    """Notes which of a step's collectives this rank would skip."""
+
+    def __init__(self, log: StepLog) -> None:
+        self._log = log
+        self._step = self._count = 0
+        self._skipped: list[object] = []
+
+    def count(self, operator: Any, args: Any, keywords: Any) -> bool:
+        """Call this for every collective. Tell whether all ranks send in it."""
+        name = operator._schema.name.replace("_", "")
+        if not any(kind in name for kind in _ALL_SEND):
+            return False
+        if _group_of(operator, args, keywords).size() != dist.get_world_size():
+            return False
+        if self._step != self._log.step:
+            self._step, self._count, self._skipped = self._log.step, 0, []
+        self._count += 1
+        return True
+
+    def note_skippable(self, operator: Any, args: Any, keywords: Any) -> None:
+        """Note that a replay would skip the collective that was counted last."""
+        self._skipped += self._count, _group_of(operator, args, keywords).group_name
+
+    def digest(self) -> int:
+        """Return a number that is the same on all ranks if they would skip the same collectives."""
+        if self._step != self._log.step or not self._skipped:
+            return 0
+        return int.from_bytes(hashlib.blake2b(repr(self._skipped).encode(), digest_size=7).digest(), "little")

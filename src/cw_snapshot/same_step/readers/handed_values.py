@@ -1,0 +1,112 @@
+"""Tainted values that the script hands to code which a replay runs: NumPy, `tolist`, or a broadcast.
+
+The journal has up to 8 MiB of them for each step, and a replay writes them into the tensor before it is read.
+A step that hands out more is a stop.
+
+A NumPy array shares the memory of a host tensor. If that is a whole activation, the tensor is clean from then
+on. Otherwise the array must be gone at the gate, and its values unchanged until then.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Sequence
+from typing import Any, Callable
+
+import torch
+
+from ..reads_after_step import ReadsAfterStep
+from ..state import devices, marks, results
+from ..step_log import StepLog
+
+MOST_BYTES = 8 << 20
+NOT_COMPUTED = "reads a tensor that was not computed, because its step was skipped"
+
+
+class HandedValues:
+    """Journals the values in the first run, and supplies them in a replay."""
+
+    def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
+        self._log, self._late = log, late
+        self._step = self._room = 0
+        self._loans: dict[int, tuple[Any, str]] = {}
+        """For each array on memory that stays tainted, a weak reference and the reader's name."""
+
+    def supply(self, tensors: Sequence[Any], reader: str) -> bool:
+        """Make sure that these tainted tensors hold true values. Tell whether a replay can do so too."""
+        log = self._log
+        self._late.note(tensors, reader)
+        note = log.expect(reader, reader)
+        if self._step != log.step:
+            self._step, self._room = log.step, MOST_BYTES
+        self._room -= sum(one.nbytes for one in tensors)
+        for at, tensor in enumerate(tensors):
+            if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
+                # Outside of skipped steps, hollow state is installed state that is ahead of the script.
+                if note is None or not (log.skipping or marks.role_of(tensor) != "state"):
+                    log.refuse(f"{reader} {NOT_COMPUTED}")
+                marks.overwrite(tensor, note[at])
+        values = None
+        if log.skipping:
+            values = note
+        elif self._room < 0:
+            log.cannot_skip(
+                f"{reader} reads weights, gradients or activations, over {MOST_BYTES >> 20} MiB in one step"
+            )
+        elif any(0 in one.stride() and one.numel() > 1 for one in tensors):  # it can't be overwritten
+            log.cannot_skip(f"{reader} reads an expanded tensor of weights, gradients or activations")
+        else:
+            values = list(map(devices.values_of, tensors))
+            if note is not None and note != values:
+                log.refuse(f"{reader} gives another value than in the first run")
+        log.notes.append((reader, values))
+        return values is not None
+
+    def read(self, tensor: Any, reader: str, call: Callable[[], Any]) -> Any:
+        """Run `numpy` or `tolist` of a tainted tensor."""
+        log, journaled = self._log, False
+        with torch._C._DisableTorchDispatch():  # these methods copy with operators of their own
+            with log.guard:
+                journaled = self.supply([tensor], reader)
+            result = call()
+            if journaled and hasattr(result, "dtype") and tensor.is_cpu:
+                with log.guard:
+                    self._lend(tensor, result, reader)
+        return result
+
+    def check_loans(self) -> None:
+        """Call this at the gate. The optimizer's step would change what such an array shows."""
+        loans, self._loans = self._loans, {}
+        for _, reader in list(loans.values()):
+            self._log.cannot_skip(f"the script keeps an array of weights, gradients or activations: {reader}")
+
+    def _lend(self, tensor: Any, array: Any, reader: str) -> None:
+        log, storage = self._log, marks.storage_of(tensor)
+        # A replay's storage may be smaller than the first run's, so the first run decides.
+        if (whole := log.expect(key := (reader, "whole"), reader)) is None:
+            whole = (
+                not marks.role_of(tensor)
+                and tensor.is_contiguous()
+                and tensor.nbytes == storage.nbytes()
+                and len(getattr(storage, "cw_places", ())) < 2
+            )
+        log.notes.append((key, whole))
+        if whole:
+            results.make_clean(storage)
+            storage.cw_lent = True
+        elif not log.skipping:
+            settle = functools.partial(self._settle, id(array), tensor, _version(tensor), reader)
+            self._loans[id(array)] = weakref.ref(array, settle), reader
+
+    def _settle(self, key: int, tensor: Any, before: tuple[int, int], reader: str, _: Any) -> None:
+        log = self._log
+        with log.guard, torch._C._DisableTorchDispatch():
+            if self._loans.pop(key, None) and _version(tensor) != before:
+                log.cannot_skip(f"a tensor changes while the script has its array from {reader}")
+                if marks.role_of(tensor) == "state":
+                    log.unusable = log.stop
+
+
+def _version(tensor: Any) -> tuple[int, int]:
+    return getattr(marks.storage_of(tensor), "cw_writes", 0), marks.checksum(tensor)

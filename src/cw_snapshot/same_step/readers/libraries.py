@@ -1,0 +1,63 @@
+"""How safetensors and transformers save and sample. This module imports neither."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from types import FrameType
+from typing import Any, Callable
+
+import torch
+
+from ..state.call_values import flatten
+from ..state.watch import SCALARS
+
+_OF_ADDRESSES = {
+    "safetensors.torch": (
+        "storage_ptr",
+        "storage_size",
+        "_end_ptr",
+        "_filter_shared_not_shared",
+        "_is_complete",
+    ),
+    "transformers.modeling_utils": ("_end_ptr", "_find_disjoint", "_find_identical"),
+    "transformers.pytorch_utils": ("id_tensor_storage",),
+    "huggingface_hub.serialization._torch": ("storage_ptr", "get_torch_storage_size", "_get_unique_id"),
+    "accelerate.utils.modeling": ("id_tensor_storage",),
+}
+"""Functions that take a tensor's address or storage only to find tied weights before a save."""
+
+
+def compares_addresses(frame: FrameType | None) -> bool:
+    """Tell whether the caller of `data_ptr` or `untyped_storage` is known not to read the values."""
+    while frame and frame.f_globals.get("__name__") == "torch._tensor":  # `Tensor.storage`
+        frame = frame.f_back
+    return bool(frame and frame.f_code.co_name in _OF_ADDRESSES.get(frame.f_globals.get("__name__", ""), ()))
+
+
+def has_callbacks(args: Any, keywords: Any) -> bool:
+    """Tell whether `generate` gets more than tensors and settings, such as a streamer."""
+    return not all(
+        type(one) in SCALARS or torch.is_tensor(one) or type(one).__name__ == "GenerationConfig"
+        for one in flatten((args, keywords), [])
+    )
+
+
+class LibraryPatches:
+    """Wraps functions of the libraries that the script has imported so far."""
+
+    def __init__(self, as_save: Callable[..., Any], as_generate: Callable[..., Any]) -> None:
+        self._as_save, self._as_generate = as_save, as_generate
+        self._saves = self._generates = False
+
+    def renew(self) -> None:
+        if not self._saves and (plain := getattr(sys.modules.get("safetensors.torch"), "save_file", None)):
+            self._saves = True
+            patched = self._as_save("safetensors' save_file", plain, "tensors", "filename")
+            for holder in gc.get_referrers(plain):  # modules have imported it by name
+                if type(holder) is dict and "__spec__" in holder:
+                    holder.update({name: patched for name, one in list(holder.items()) if one is plain})
+        module = None if self._generates else sys.modules.get("transformers.generation.utils")
+        if mixin := getattr(module, "GenerationMixin", None):
+            self._generates = True
+            mixin.generate = self._as_generate(mixin.generate)

@@ -1,0 +1,236 @@
+"""Files that the script saves tainted tensors to. A replay lacks those values, and never writes such a file.
+
+The first run notes the path, size and checksum. A rank votes for a plan only when every file of the steps to
+skip is there unchanged, so the ranks compute up to the last step whose file is not. A file that a later save
+has overwritten counts as there if nothing has read it in between: a replay that copies it would copy the
+later one. Its access time proves that, on a local file system that keeps such times.
+
+A save is a stop if it goes to an open file, is over 8 GiB, or if the script moves or changes the file in that
+step, or has removed or changed its own earlier file of that path.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import pickle
+import shutil
+import stat
+import time
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Callable, NamedTuple
+
+from ..journal import StepRecord
+from ..reads_after_step import ReadsAfterStep
+from ..state import marks
+from ..step_log import StepLog
+from .handed_values import NOT_COMPUTED
+
+MOST_BYTES = 8 << 30
+"""The rank reads each file once more for its checksum, while the others wait."""
+_CHUNK_BYTES = 4 << 20
+_MOST_PATHS = 4096
+_SECONDS_AT_A_GATE = 2
+"""Far below the time that the other ranks wait there."""
+_LOCAL_FILE_SYSTEMS = (0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0x794C7630)
+"""ext4, XFS, Btrfs, tmpfs and overlayfs. On others, another node's read may not renew the access time."""
+
+
+class SavedFile(NamedTuple):
+    """The note of one save."""
+
+    path: str
+    size: int
+    checksum: int
+    replaces_unread: bool
+    """Nothing has read the file of this rank's previous save to the path."""
+
+
+class _FileTimes(NamedTuple):
+    written: tuple[int, int, int]
+    """The inode, the size and the time of the last write."""
+    used: tuple[int, int] | None
+    """The times of the last read and of the last link or rename; None if they prove nothing."""
+
+
+def _times_of(path: str) -> _FileTimes | None:
+    try:
+        found = Path(path).stat()
+    except OSError:
+        return None
+    if not stat.S_ISREG(found.st_mode):
+        return None
+    return _FileTimes(
+        (found.st_ino, found.st_size, found.st_mtime_ns), (found.st_atime_ns, found.st_ctime_ns)
+    )
+
+
+def _written(path: str) -> tuple[int, int, int] | None:
+    return times.written if (times := _times_of(path)) else None
+
+
+def _checksums(path: str) -> Iterator[int]:
+    """Yield the checksum of ever more of a file, and last that of all."""
+    yield (checksum := 0)
+    with Path(path).open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            yield (checksum := zlib.crc32(chunk, checksum))
+
+
+def _is_local(path: str) -> bool:
+    found = (ctypes.c_long * 32)()  # `struct statfs` begins with the type
+    return not ctypes.CDLL(None).statfs(os.fsencode(path), found) and found[0] in _LOCAL_FILE_SYSTEMS
+
+
+def _age(path: str, written_ns: int) -> int:
+    """Set the access time before the last write, so that the next read renews it also under `relatime`."""
+    with suppress(OSError):
+        os.utime(path, ns=(written_ns - 2 * 10**9, written_ns))
+    return Path(path).stat().st_atime_ns
+
+
+class SavedFiles:
+    """Runs a save and notes its file, or skips it."""
+
+    def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
+        self._log, self._late = log, late
+        self.saver = ""
+        """The function that is saving to a path now."""
+        self._is_tainted = False
+        self._step = self._count = 0
+        self._last: dict[str, _FileTimes] = {}
+        """Each file as this rank's last save has left it."""
+        self._of_step: dict[str, str] = {}
+        self._intact: dict[str, tuple[int, int, int] | None] = {}
+        """Each file as it was when its checksum was found right for a replay."""
+        self._copies: dict[str, str] = {}
+
+    def note_read(self, tensors: Sequence[Any]) -> None:
+        """Note that the save under way reads these."""
+        level = max(map(marks.level_of, tensors), default=marks.CLEAN)
+        if level == marks.HOLLOW or (level and self._log.skipping):
+            self._log.refuse(f"{self.saver} {NOT_COMPUTED}")
+        self._late.note(tensors, self.saver)
+        self._is_tainted |= level == marks.TAINTED
+
+    def save(self, saver: str, value: Any, name: Any, call: Callable[[], Any]) -> Any:
+        """Run or skip `call`, which saves `value` to the path `name`. A replay repeats a clean save."""
+        log = self._log
+        with log.guard:
+            if self._step != log.step:
+                self._step, self._count = log.step, 0
+            self._count += 1
+            key, path = (saver, self._count), os.path.realpath(os.fsdecode(name))
+            if log.skipping and log.is_next(key):
+                log.notes.append((key, note := log.expect(key, saver)))
+                return self._skip(note, path)
+            before, self.saver, self._is_tainted = _times_of(path), saver, False
+            self.note_read(marks.tensors_in(value))  # a refusal comes before the file is emptied
+        try:
+            result = call()
+        except BaseException as error:
+            if self._is_tainted:
+                log.cannot_skip(f"{saver} raises {type(error).__name__}")
+            raise
+        finally:
+            self.saver = ""
+        if self._is_tainted and not log.ban:
+            with log.guard:
+                log.expect(key, saver)
+                log.notes.append((key, self._describe(saver, path, before)))
+        return result
+
+    def check_step(self) -> None:
+        """Call this at the gate."""
+        saved, self._of_step = self._of_step, {}
+        for path, saver in saved.items():
+            if path not in self._last or _written(path) != self._last[path].written:
+                self._log.cannot_skip(f"the script moves or changes {path}, which {saver} has written")
+
+    def _describe(self, saver: str, path: str, before: _FileTimes | None) -> SavedFile | None:
+        log, last, now = self._log, self._last.pop(path, None), _times_of(path)
+        if last and (not before or before.written != last.written):  # so would a replay, before it skips
+            log.cannot_skip(f"{saver} writes {path} again, which was removed or changed")
+        if now is None or now.written[1] > MOST_BYTES:
+            log.cannot_skip(
+                f"{saver} writes {path}, which is no regular file of up to {MOST_BYTES >> 30} GiB"
+            )
+            return None
+        _, size, written_ns = now.written
+        try:
+            unread_ns = _age(path, written_ns)
+            *_, checksum = _checksums(path)
+            shows_reads = Path(path).stat().st_atime_ns != unread_ns and _is_local(path)
+            shows_reads &= _age(path, written_ns) < written_ns
+        except OSError as error:
+            log.cannot_skip(f"{saver} writes {path}, which can't be read: {error.strerror}")
+            return None
+        after = _times_of(path)
+        self._last[path] = _FileTimes(now.written, after.used if after and shows_reads else None)
+        self._of_step[path] = saver
+        if len(self._last) > _MOST_PATHS:
+            del self._last[next(iter(self._last))]
+        return SavedFile(path, size, checksum, last is not None and last == before)
+
+    def _skip(self, note: SavedFile, path: str) -> None:
+        if (found := _written(note.path)) is None or found != self._intact.get(note.path):
+            self._log.refuse(f"{note.path} was removed or changed, and its save was to be skipped")
+        if self._copies.setdefault(note.path, path) != path:
+            self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
+        if path != note.path:  # its name has the time in it, say
+            shutil.copyfile(note.path, path)
+        for one in (path, Path(path).parent):  # scripts find their newest checkpoint by these times
+            with suppress(OSError):
+                os.utime(one)
+        self._intact[note.path] = _written(note.path)
+        self._last.pop(path, None)
+
+    def check_for(self, records: Mapping[int, StepRecord], target: int) -> Callable[[int], bool]:
+        """Return a test whether the saves after a step, up to `target`, can be skipped now."""
+        self._intact, self._copies = {}, {}
+        return _FileCheck(records, target, self._intact).all_there_after
+
+
+class _FileCheck:
+    """Compares files with the journal. A large file is read in parts, at several gates."""
+
+    def __init__(self, records: Mapping[int, StepRecord], target: int, intact: dict[str, Any]) -> None:
+        self._saves = [
+            (step, note)
+            for step, record in sorted(records.items())
+            if step <= target and SavedFile.__name__.encode() in record.notes
+            for _, note in pickle.loads(record.notes)  # noqa: S301 - from this job
+            if isinstance(note, SavedFile)
+        ]
+        self._intact = intact
+        self._reading: dict[str, tuple[Any, Iterator[int], int]] = {}
+
+    def all_there_after(self, step: int) -> bool:
+        newest: dict[str, SavedFile] = {}
+        for saved in (saved for at, saved in self._saves if at > step):
+            if saved.path in newest and not saved.replaces_unread:
+                return False
+            newest[saved.path] = saved
+        if any((_written(path) or (0, -1))[1] != saved.size for path, saved in newest.items()):
+            return False
+        deadline = time.monotonic() + _SECONDS_AT_A_GATE
+        return all(self._is_intact(saved, deadline) for saved in newest.values())
+
+    def _is_intact(self, saved: SavedFile, deadline: float) -> bool:
+        path, now = saved.path, _written(saved.path)
+        if path not in self._reading or self._reading[path][0] != now:
+            self._reading[path] = now, _checksums(path), -1
+        _, rest, checksum = self._reading[path]
+        try:
+            for checksum in rest:
+                self._reading[path] = now, rest, checksum
+                if time.monotonic() > deadline:
+                    return False
+        except OSError:
+            del self._reading[path]
+            return False
+        self._intact[path] = now
+        return checksum == saved.checksum
