@@ -109,6 +109,8 @@ class RegionRunner:
     def _can_journal(self, value: Any) -> bool:
         if isinstance(value, types.MethodType):  # Lightning redirects `forward` for each call
             return id(value.__self__) in self._state.positions
+        if isinstance(value, (torch.device, torch.dtype)):  # Lightning moves a metric that it logs
+            return True
         return type(value) is torch.Tensor and value.numel() <= results.SMALL and not marks.level_of(value)
 
     def require_computed(self, kind: str, tensors: list[Any]) -> None:
