@@ -30,13 +30,6 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     world = torch.distributed.get_world_size()
     if not mirrored and any("ZeroRedundancyOptimizer" in _classes(one) for one in state.optimizers):
         return f"ZeroRedundancyOptimizer shards the optimizer's state over all ranks, {_NO_REPLICA}"
-    for optimizer in state.optimizers:
-        for key in optimizer.state:
-            if not isinstance(key, torch.Tensor):
-                return (
-                    f"{type(optimizer).__name__}.state[{key!r}] belongs to no parameter, "
-                    "so the hook can't rescue it"
-                )
     for module in state.modules:
         if name := next(
             (n for n in ("FullyShardedDataParallel", "DeepSpeedEngine") if n in _classes(module)), ""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pickle
 import secrets
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Callable, Protocol
 
 import torch
 
-from . import frameworks
+from . import frameworks, step_hooks
 from .gate.step_gate import NOT_READY, StepGate
 from .glue import JournalingMode
 from .journal import StepRecord
@@ -21,6 +21,7 @@ from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
 from .state import devices, marks, results
+from .state.group_counters import assign_counters
 from .state.kept import KeptTensors
 from .state.training_state import TrainingState
 from .state.watch import Found, StateWatch, find_state, users_globals
@@ -28,6 +29,7 @@ from .step_log import StepLog
 from .waiting import await_if_peer_lost, say
 
 STEP = "the optimizer's step"
+_COUNTERS = "the counters in the optimizer's `param_groups`"
 _SEARCH_EVERY = 256
 """Steps between two searches for the objects to watch."""
 _MOST_LATE = 8
@@ -84,8 +86,8 @@ class RankHook:
         self._found: Found = {}
         self._next_search = UNWATCHED_STEPS - 1
         self._late: Counter[str] = Counter()
-        self._last_optimizers: deque[int] = deque(maxlen=_MOST_LATE)
-        """The positions of those that have made the last steps."""
+        self.hooks_as_glue: set[int] = set()
+        """The ids of the optimizers whose post-step hooks run after the step (`step_hooks.py`)."""
         self._is_off = False
 
     @property
@@ -96,9 +98,11 @@ class RankHook:
     @property
     def doubt(self) -> str:
         """Why some deaths would be rollbacks although steps can be skipped, or ""."""
-        if len(set(self._last_optimizers.copy())) > 1:
-            return "several optimizers step in turn, so a death between their steps is a rollback"
-        return self.late.doubt
+        has_version = self.mirror and self.gate and self._has_version(self.mirror, self.gate)
+        return ("" if has_version else self.state.iterations.doubt) or self.late.doubt
+
+    def _has_version(self, mirror: rank_mirror.RankMirror, gate: StepGate) -> bool:
+        return not mirror.status(self.log.step - 1, max(gate.own.stops.copy(), default=(0, "")))["problem"]
 
     def meet(self, model: Any) -> None:
         """Count a model's weights and buffers among the rank's state."""
@@ -137,6 +141,9 @@ class RankHook:
         """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
         log, state, voted = self.log, self.state, 0
         record = self._record(optimizer)
+        if not log.ban:
+            with log.guard:
+                state.before_update(optimizer, log.step, skipping=log.skipping)
         if self.mirror:
             record = record._replace(token=secrets.randbits(_TOKEN_BITS) + 1)
 
@@ -174,10 +181,24 @@ class RankHook:
             log.next_step()
             self.kept.step = log.step
             log.stop = "" if log.skipping else stop
+            with log.guard:
+                self._note_counters()
         if log.ban and not self._is_off:
             self._turn_off()
         if held:
             held.stand_still()
+
+    def _note_counters(self) -> None:
+        """Begin a step's notes with what the last update has changed in `param_groups`, or repeat that."""
+        log, state = self.log, self.state
+        if log.skipping and log.expects(_COUNTERS):
+            state.counters = log.expect(_COUNTERS, STEP)
+            assign_counters(state.optimizers, state.counters)
+        if state.counters:
+            first = log.expect(_COUNTERS, STEP)
+            if first and repr(first) != repr(state.counters):
+                log.refuse(f"{_COUNTERS} have other values than in the first run")
+            log.notes.append((_COUNTERS, state.counters))
 
     def report_comparison(self) -> None:
         comparison, self.comparison = self.comparison, None
@@ -193,13 +214,12 @@ class RankHook:
             if log.ban:
                 gate.turn_off(f"on rank {gate.own.rank}, {log.ban}")
             position = next((at for at, one in enumerate(self.state.optimizers) if one is optimizer), -1)
-            self._last_optimizers.append(position)
             request = self.replay or (self.comparison if self.comparison and self.comparison.hold else None)
             if self.replay and not self.replay.may_begin(self):
                 request = None
             gate.collectives = self.glue.collectives.digest()
             gate.mirror_vote = (
-                self.mirror.vote() if self.mirror and self._may_be_target(record) else NOT_READY
+                self.mirror.vote() if self.mirror and self._may_be_target(record, position) else NOT_READY
             )
             self.state.await_copy()
             voted = gate.pass_through(log.step, record, request.number if request else 0, position)
@@ -207,10 +227,12 @@ class RankHook:
                 log.forbid(gate.off, at_line=False)
         return voted
 
-    def _may_be_target(self, record: StepRecord) -> bool:
+    def _may_be_target(self, record: StepRecord, optimizer: int) -> bool:
         """Return whether a replay could go on from the state after this step, so that a version is of use."""
         is_stop = any(step == self.log.step for step, _ in record.stops)
-        return not (is_stop or self.replay or self.log.step <= UNWATCHED_STEPS)
+        if is_stop or self.replay or self.log.step <= UNWATCHED_STEPS:
+            return False
+        return self.state.iterations.ends_with(optimizer)
 
     def _stops(self) -> list[tuple[int, str]]:
         """Return the steps that this one shows to be unskippable, each with the reason."""
@@ -272,13 +294,29 @@ class RankHook:
             raise
         if not log.ban:
             with log.guard:
-                for at, name in self.regions.changes_since(STEP, before):
+                with self.state.groups_before.restored():
+                    assigned = self.regions.changes_since(STEP, before)
+                if log.stop and self._moves_hooks(optimizer):
+                    log.stop = ""
+                for at, name in assigned:
                     log.forbid(f"{STEP} changes {type(self.state.modules[at]).__name__}.{name}")
                 if generators and results.changed_random_states(generators):
                     log.forbid("the optimizer draws random numbers")
                 if buffers and buffers != self.state.buffer_versions():  # the record has the earlier values
                     log.forbid(f"{STEP} changes a model's buffers")
                 log.ban = log.ban or log.stop
+
+    def _moves_hooks(self, optimizer: Any) -> bool:
+        """Run the optimizer's hooks as glue from now on, if they may be what has changed other state.
+
+        Only in the first steps: no replay skips those, and this step's record has no stop.
+        """
+        if id(optimizer) in self.hooks_as_glue or self.log.step > UNWATCHED_STEPS:
+            return False
+        if not step_hooks.can_move(optimizer):
+            return False
+        self.hooks_as_glue.add(id(optimizer))
+        return True
 
     def _after_update(self) -> str:
         """Look for new state. Return why the next step can't be skipped, or ""."""

@@ -18,6 +18,7 @@ from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD
 from .state import marks
 from .state.call_values import flatten
+from .step_hooks import step_then_hooks
 from .waiting import await_if_peer_lost
 
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")
@@ -151,6 +152,9 @@ class _Patches:
             if _is_traced():
                 self.hook.log.ban = f"{STEP} is compiled"
                 return plain(optimizer, *args, **kwargs)
+            if id(optimizer) in self.hook.hooks_as_glue:
+                step = functools.partial(self._step, plain, optimizer, args, kwargs)
+                return step_then_hooks(step, optimizer, args, kwargs)
             return self._step(plain, optimizer, args, kwargs)
 
         return patched

@@ -31,7 +31,12 @@ class JournalSummary(_SummaryWithMirror):
     """For the newest steps, that of each parameter. Each covers all steps before it too."""
 
 
-class RescueReport(TypedDict):
+class _NewerReport(TypedDict, total=False):
+    no_target: str
+    """Why no replay can go on from `step`, which is within an iteration. Older hooks don't tell."""
+
+
+class RescueReport(_NewerReport):
     """A survivor's answer to `rescue`."""
 
     world: int
@@ -135,6 +140,9 @@ def _plan_with_donors(
     target = max(report["step"] for report in survivors.values())
     stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
     start, why = _start(stops, target)
+    for report in survivors.values():
+        if report["step"] == target and (within := report.get("no_target")):
+            raise RollbackNeededError(f"step {target} is not the end of an iteration: {within}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
     newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
     if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import io
-import operator
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,12 +18,12 @@ from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_va
 from .state.census import first_difference, take_census
 from .state.changing_line import ChangingLineTracer
 from .state.kept import KeptTensors
+from .state.stale_gradients import StaleGradients
 from .state.training_state import TrainingState
 from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
 
 FORWARD, COMPILED, CLIPPING = "forward", "a compiled function", "clipping"
-_VERSION = operator.attrgetter("_version")
 _DDP = torch.nn.parallel.DistributedDataParallel
 _MOST_TRACES = 8
 """A traced region is slow."""
@@ -91,8 +90,6 @@ class RegionRunner:
                 self._stop_for_change(kind, f"{type(module).__name__}.{name}", (at, name))
         if change:  # last, since the watch knows a better name
             self._log.cannot_skip(f"{kind} {change.what}")
-            if change.of_weights:
-                self._log.unusable = self._log.stop
         return assigned
 
     def _stop_for_change(self, kind: str, name: str, what: Any) -> None:
@@ -120,7 +117,8 @@ class RegionRunner:
     def _check_weights(self, kind: str, before: Any) -> None:
         """Make this step a stop if a region has touched more than the parameters' gradients."""
         log = self._log
-        if before and before != self._weights():
+        written = self._kept.take_written_weights()
+        if before is not None and not self._state.has_copies_of(before, written):
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
         if kind == "backward" and self._state.has_other_gradients():
@@ -142,11 +140,13 @@ class RegionRunner:
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
+            stale = StaleGradients(state.parameters if log.first_run and kind != FORWARD else ())
             if log.first_run:
-                gradients = [] if kind in (FORWARD, COMPILED) else [one.grad for one in state.parameters]
-                self.require_computed(kind, inputs + marks.tensors_in(gradients))
+                self.require_computed(kind, inputs)
+            self._note_use_of_gradients(kind, inputs)
             users_code, versions = kind != CLIPPING, _versions(inputs)
-            generators, weights = (results.random_states(), self._weights()) if users_code else (None, None)
+            generators = results.random_states() if users_code else None
+            weights = state.weight_versions() if users_code else None
             before = self.watch.read(users_code=users_code)
             if kind in self._sought and self.may_trace:
                 why, what = self._sought.pop(kind)
@@ -162,6 +162,8 @@ class RegionRunner:
         except BaseException as error:
             with log.guard:
                 self._kept.end_region()
+            if stale.tensors:  # their NaN may be the cause
+                self.require_computed(kind, stale.tensors)
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
             raise
         self._running = None
@@ -172,6 +174,9 @@ class RegionRunner:
                     log.cannot_skip(f"{kind} changes its input")
                 self._check_weights(kind, weights)
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
+                if kind == CLIPPING:
+                    self.require_computed(kind, stale.written())
+                stale.keep_hollow(accumulated=kind == "backward")
                 if note and note[1:] != produced[1:]:
                     log.refuse(f"{kind} gives another result than in the first run")
                 log.notes.append((key, produced))
@@ -184,8 +189,11 @@ class RegionRunner:
             self._kinds_of_calls.add(call)
             self._kept.search_due |= self._log.step > UNWATCHED_STEPS
 
-    def _weights(self) -> list[int]:
-        return list(map(_VERSION, self._state.parameters))
+    def _note_use_of_gradients(self, kind: str, inputs: list[Any]) -> None:
+        if kind != FORWARD:
+            self._state.iterations.note_change_of_gradients()
+        if kind in ("backward", "autograd.grad"):
+            self._state.iterations.note_backward(inputs)
 
     def _compared(self, kind: str, leaf: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):

@@ -74,7 +74,8 @@ class RankReplay:
             if log.step == self._target:
                 self._install(hook)
         elif self.phase == "proving":
-            if log.step >= self._target + _PROOF_STEPS:
+            is_due = log.step >= self._target + _PROOF_STEPS
+            if is_due and hook.state.iterations.all_stepped_after(self._target):
                 gc.collect()
                 if any(one.cw_level == marks.HOLLOW for one in marks.hollow_storages):
                     log.refuse(

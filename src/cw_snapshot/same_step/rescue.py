@@ -47,7 +47,7 @@ class RankRescue:
             self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
             distrust = hook.ban
             unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
-        if not unusable and hook.state.replaced():
+        if not unusable and hook.state.replaced(only_saved=True):
             unusable = "the script has replaced the `.data` of a parameter"
         if not (distrust if hook.mirror else unusable) and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
@@ -59,6 +59,7 @@ class RankRescue:
             step=log.step - 1 + self._finished,
             at_gate=at_gate,
             unusable=unusable,
+            no_target=hook.state.iterations.why_no_target,
             own=gate.own.summary(),
             mirrored=gate.mirrored.summary(),
         )

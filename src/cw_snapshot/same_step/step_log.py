@@ -4,7 +4,8 @@ A step is a stop if:
 
 - a region changes a kept tensor, or a container or random generator that the models or the globals of the
   user's modules lead to;
-- a region changes its input or the weights, raises an exception, or returns something that can't be pickled;
+- a region changes its input, raises an exception, or returns something that can't be pickled;
+- a region changes a parameter for the first time, or an average, or over 2 GiB of parameters;
 - a backward pass computes the gradient of a tensor that is no parameter;
 - the glue prints tainted tensors, takes their address, or makes a sparse or quantized tensor of them;
 - the glue hands them to NumPy, a file or a collective beyond what the modules of `readers/` allow;
@@ -19,7 +20,6 @@ A job is banned if it uses a framework that `frameworks.py` lists, or if:
 
 - the optimizer's step draws random numbers, changes buffers or other watched state than its own, raises an
   exception, is compiled or called inside a region, or does not call its closure exactly once (LBFGS);
-- an optimizer's `state` has an entry that belongs to no parameter;
 - a gradient is sparse, or a model has a tensor whose values are not plain bytes;
 - more than 200,000 journaled calls lie between two steps of an optimizer, or the script keeps more than
   100,000 tensors;
@@ -116,6 +116,10 @@ class StepLog:
     def is_next(self, key: Any) -> bool:
         """Tell whether the first run has made this call at this point."""
         return len(self.notes) < len(self._expected) and bool(self._expected[len(self.notes)][0] == key)
+
+    def expects(self, key: Any) -> bool:
+        """Tell whether the first run's next note has this key."""
+        return len(self.notes) < len(self._expected) and self._expected[len(self.notes)][0] == key
 
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""

@@ -47,7 +47,6 @@ _MOST_REPLACEMENTS = 16
 _LASTING_STEPS = 16
 """A loader's thread makes tensors too, but its batches don't live so long."""
 _PLAIN_CLASSES = frozenset((torch.Tensor, torch.nn.Parameter))
-_JOURNALED_ROLES = ("buffer", "gradient")
 
 
 class KeptTensor(weakref.ref):  # type: ignore[type-arg]
@@ -87,7 +86,6 @@ class KeptReading(NamedTuple):
 class Change(NamedTuple):
     what: str
     """Such as "changes a kept tensor of shape [3]"."""
-    of_weights: bool = False
 
 
 class KeptTensors:
@@ -104,6 +102,7 @@ class KeptTensors:
         self._found_late: dict[int, int] = {}
         """For each tensor that only a later search has found, the step from which it counts as kept."""
         self._aliases: list[Any] = []
+        self._written_weights: list[Any] = []
         self._change: Change | None = None
         self._reading: KeptReading | None = None
         self._in_optimizer = False
@@ -147,6 +146,7 @@ class KeptTensors:
     def let_go(self) -> None:
         self._known, self._suspects, self._found_late, self._reading = {}, {}, {}, None
         self._active = {}
+        self._written_weights = []
         self._to_sample.clear()
 
     def search(self, own: Sequence[Any]) -> None:
@@ -272,15 +272,22 @@ class KeptTensors:
         """Note an assignment to a tensor's `.data`."""
         if kept := self._known.get(id(tensor)):
             kept.sample = None
-            if self._reading is not None:
-                self._note_written(tensor)
+        if self._reading is not None and (kept or marks.role_of(tensor) == "state"):
+            self._note_written(tensor)
+
+    def take_written_weights(self) -> list[Any]:
+        """Return the weights and averages that regions have written through `.data` since the last call."""
+        written, self._written_weights = self._written_weights, []
+        return written
 
     def _note_written(self, tensor: Any) -> None:
         note_write(tensor)
         role = marks.role_of(tensor)
-        if role == "state" and not self._in_optimizer:
-            self._change = Change("changes the weights", of_weights=True)
-        elif role not in ("state", *_JOURNALED_ROLES) and self._change is None:
+        # The journal has the buffers from before the optimizer's step.
+        is_journaled = role == "gradient" or (role == "buffer" and not self._in_optimizer)
+        if role == "state":
+            self._written_weights += [] if self._in_optimizer else [tensor]
+        elif not is_journaled and self._change is None:
             self._change = Change(f"changes a kept tensor of shape {list(tensor.shape)}")
 
     def _note_freed(self, kept: KeptTensor) -> None:

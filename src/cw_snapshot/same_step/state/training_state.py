@@ -15,12 +15,18 @@ from typing import IO, Any, NamedTuple
 import torch
 
 from . import devices, marks
+from .group_counters import Counters, GroupsBeforeStep, assign_counters
+from .iterations import Iterations
+from .weight_copies import WeightCopies
 
 _LEAST_SLICE, _SLICES = 256, 4096
 """A fingerprint covers a slice of each tensor, and the next one the next slice. The least is in elements."""
+_VERSION = operator.attrgetter("_version")
 _TURNS = 8
 """Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
 _SMALL_BUFFER_BYTES = 1 << 16
+_GRADIENT, _COUNTERS = "gradient", "counters"
+"""The names of the parts that an entry has only after some steps."""
 
 
 class SavedEntry(NamedTuple):
@@ -41,6 +47,9 @@ class TrainingState:
 
     Moving averages follow the parameters. The glue may write both, and so a rescue may find them some writes
     into the next step. It saves that number, and the replay leaves out so many writes.
+
+    An average stays an average when its model is called, so that the positions are the same on a rank that
+    never calls that model. What may be an average of a buffer is the rank's own, and is journaled.
     """
 
     def __init__(self) -> None:
@@ -59,7 +68,18 @@ class TrainingState:
         """The GPUs' events after the last write."""
         self.copied: list[Any] = []
         """The GPUs' events after the mirror's copy of the state."""
+        self.iterations = Iterations(self.lock)
+        self.groups_before = GroupsBeforeStep()
+        self.counters: Counters = {}
+        """What the last step has changed in the optimizers' `param_groups`."""
+        self._turn: tuple[int, int, Sequence[Any]] | None = None
+        self._copies = WeightCopies()
         self._averages: list[Any] = []
+        self._averaged_buffers: list[Any] = []
+        self._weights: list[Any] = []
+        """The parameters, and then those of the models that are averages."""
+        self._former_storages: list[Any] = []
+        """Weak references to those that regions have taken from parameters in this step."""
         self._leaves: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._storages: list[Any] = []
         self._sizes: tuple[Any, ...] = ()
@@ -75,20 +95,37 @@ class TrainingState:
     def let_go(self) -> None:
         """Keep nothing of the script's alive."""
         self.modules, self.positions, self.optimizers, self.parameters, self._storages = [], {}, [], [], []
+        self._weights = []
+        self._turn = None
+        self._copies = WeightCopies()
+        self.groups_before = GroupsBeforeStep()
+        self.iterations = Iterations(self.lock)
 
     def add_average(self, storage: Any) -> None:
-        storage.cw_role = "state"
-        self._averages.append(weakref.ref(storage))
+        # The operators don't tell what it is an average of: a `mul_` comes first, or one call serves all.
+        sizes = {
+            size for one in self.buffers() for size in (one.nbytes, one.numel() * torch.float32.itemsize)
+        }
+        is_own = storage.nbytes() <= _SMALL_BUFFER_BYTES and storage.nbytes() in sizes
+        storage.cw_role = "buffer" if is_own else "state"
+        storage.cw_is_average = True
+        (self._averaged_buffers if is_own else self._averages).append(weakref.ref(storage))
 
     def note_leaves(self, tensors: Sequence[Any]) -> None:
         """Remember those that get a gradient without being parameters, such as an adversarial input."""
+        self.iterations.note_inputs(tensors)
         for tensor in tensors:
             if tensor.requires_grad and tensor.is_leaf and not marks.role_of(tensor):
                 self._leaves[id(tensor)] = tensor
 
     def has_other_gradients(self) -> bool:
         leaves = list(self._leaves.values())
-        return any(one.is_leaf and one.grad is not None and not marks.role_of(one) for one in leaves)
+        return self._average_has_gradient() or any(
+            one.is_leaf and one.grad is not None and not marks.role_of(one) for one in leaves
+        )
+
+    def _average_has_gradient(self) -> bool:
+        return any(one.grad is not None for one in self._weights[len(self.parameters) :])
 
     def buffers(self) -> list[Any]:
         return [one for module in self.modules for one in module._buffers.values() if one is not None]
@@ -97,24 +134,50 @@ class TrainingState:
         return [(id(one), one._version) for one in self.buffers() if not one.is_inference()]
 
     def _entry(self, parameter: Any) -> dict[str, Any]:
-        entry = {"": parameter}
+        """Return a parameter's optimizer state, with the parameter itself under ""."""
+        return {"": parameter, **{name: holder[key] for name, holder, key in self._places(parameter)}}
+
+    def _places(self, parameter: Any) -> Iterator[tuple[str, Any, Any]]:
+        """Yield the name, the dict and the key of each part of a parameter's optimizer state.
+
+        State that belongs to no parameter goes with its optimizer's first one.
+        """
         for number, optimizer in enumerate(self.optimizers):
-            entry.update((f"{number}.{k}", v) for k, v in optimizer.state.get(parameter, {}).items())
-        return entry
+            own = optimizer.state.get(parameter, {})
+            yield from ((f"{number}.{key}", own, key) for key in own)
+            if parameter is not next(
+                (one for group in optimizer.param_groups for one in group["params"]), None
+            ):
+                continue
+            for key, value in optimizer.state.items():
+                if torch.is_tensor(key):
+                    continue
+                if isinstance(value, dict):
+                    yield from ((f"{number}.state[{key!r}][{inner!r}]", value, inner) for inner in value)
+                else:
+                    yield f"{number}.state[{key!r}]", optimizer.state, key
 
     def _average_tensors(self) -> list[Any]:
-        storages = [storage for one in self._averages if (storage := one()) is not None]
-        return [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages]
+        return _whole_tensors(self._averages)
+
+    def _journaled_tensors(self) -> list[Any]:
+        return self.buffers() + _whole_tensors(self._averaged_buffers)
 
     def _entries(self) -> Iterator[dict[str, Any]]:
-        """Yield each parameter's optimizer state, with the parameter itself under ""."""
-        yield from map(self._entry, self.parameters)
+        """Yield the state after the last step: an entry for each parameter, and then for each average."""
+        for at, parameter in enumerate(self.parameters):
+            entry = {**self._entry(parameter), "": self._copies.of(parameter)}
+            if (gradient := self.iterations.held.get(id(parameter))) is not None:
+                entry[_GRADIENT] = gradient
+            if self.counters and not at:
+                entry[_COUNTERS] = self.counters
+            yield entry
         yield from ({"": one} for one in self._average_tensors())
 
     def own_tensors(self) -> list[Any]:
         """Return the parameters with their gradients and optimizer states, and the buffers."""
         found = marks.tensors_in([*map(self._entry, self.parameters), [one.grad for one in self.parameters]])
-        return [*found, *map(marks.local, found), *self.buffers()]
+        return [*found, *map(marks.local, found), *self.buffers(), *self._copies.tensors()]
 
     def names(self) -> list[str]:
         """Return a name for each fingerprint."""
@@ -128,9 +191,10 @@ class TrainingState:
 
     def checksums(self) -> list[tuple[str, int]]:
         """Return the checksum of each whole tensor, with a name."""
-        entries = [*zip(self.names(), self._entries()), *(("a buffer", {"": one}) for one in self.buffers())]
+        entries = list(zip(self.names(), self._entries()))
+        entries += [("a buffer", {"": one}) for one in self._journaled_tensors()]
         return [
-            (f"the optimizer's {key.partition('.')[2]} of {name}" if key else name, marks.checksum(value))
+            (f"the optimizer's {key.split('.', 1)[-1]} of {name}" if key else name, marks.checksum(value))
             for name, entry in entries
             for key, value in entry.items()
             if torch.is_tensor(value)
@@ -139,12 +203,16 @@ class TrainingState:
     def taint(self) -> None:
         """Find all parameters, and mark them, their optimizer states and the buffers."""
         found = [one for module in self.modules for one in module._parameters.values() if one is not None]
-        found += [one for each in self.optimizers for group in each.param_groups for one in group["params"]]
-        self.parameters = list(dict(zip(map(id, found), found)).values())
-        self._storages = list(map(marks.storage_of, self.parameters))
+        trained = [one for each in self.optimizers for group in each.param_groups for one in group["params"]]
+        weights = {id(one): one for one in (*found, *trained)}
+        known = set(map(id, (*self.parameters, *trained)))
+        averages = {key: one for key, one in weights.items() if key not in known and _is_average(one)}
+        self.parameters = [one for key, one in weights.items() if key not in averages]
+        self._weights = [*self.parameters, *averages.values()]
+        self._storages = list(map(marks.storage_of, self._weights))
         inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
         inner = [one for one in inner if isinstance(one, torch.Tensor)]
-        for role, tensors in (("state", self.parameters + inner), ("buffer", self.buffers())):
+        for role, tensors in (("state", self.parameters + inner), ("buffer", self._journaled_tensors())):
             for tensor in tensors:
                 if not marks.is_plain(marks.local(tensor)):
                     raise TypeError(
@@ -162,24 +230,80 @@ class TrainingState:
         before, self._sizes = self._sizes, (len(inner), groups, len(self.modules))
         # By id, so that tensors which the optimizer has replaced are freed.
         ids, self._ids = self._ids, list(map(id, inner + self.buffers()))
-        if before != self._sizes or ids != self._ids or self.replaced() or not self._marked(inner[-2:]):
+        has_new_tensors = before != self._sizes or ids != self._ids or not self._marked(inner[-2:])
+        if has_new_tensors or self.replaced() or self._average_has_gradient():
             self.taint()
         return before[:2] != self._sizes[:2]
 
     def _marked(self, values: list[Any]) -> bool:
         return all(marks.role_of(one) for one in values if torch.is_tensor(one))
 
-    def replaced(self) -> bool:
-        """Tell whether a parameter has got other memory, as by `weight.data = …`, which is no operator."""
-        return not all(map(operator.is_, map(marks.storage_of, self.parameters), self._storages))
+    def replaced(self, *, only_saved: bool = False) -> bool:
+        """Tell whether a parameter has got other memory, as by `weight.data = …`, which is no operator.
+
+        :param only_saved: leave out the parameters in whose place a copy is saved.
+        """
+        if only_saved:
+            pairs = zip(self._weights, self._storages)
+            return any(marks.storage_of(one) is not old and one not in self._copies for one, old in pairs)
+        # A replay does not replace a storage, so whoever still holds the former one would get new values.
+        return any(one() is not None for one in self._former_storages) or not all(
+            map(operator.is_, map(marks.storage_of, self._weights), self._storages)
+        )
+
+    def weight_versions(self) -> list[int]:
+        return list(map(_VERSION, self._weights))
+
+    def has_copies_of(self, before: Sequence[int], written: Sequence[Any]) -> bool:
+        """Tell whether all state that a region has written has a copy. If not, later steps get one.
+
+        :param before: `weight_versions` before the region.
+        :param written: what it has written without a new version, or given new `.data`.
+        """
+        versions = self.weight_versions()
+        if before == versions and not written:
+            return True
+        tensors, storages = set(map(id, written)), {id(marks.storage_of(one)) for one in written}
+        places = [
+            at
+            for at, (one, old, new) in enumerate(zip(self._weights, before, versions))
+            if old != new or id(one) in tensors or id(self._storages[at]) in storages
+        ]
+        weights = [self._weights[at] for at in places]
+        had_copies = all(map(self._copies.fits, weights))
+        self._copies.add([self._weights[at] for at in places if at < len(self.parameters)])
+        explained = storages <= {id(marks.storage_of(one)) for one in weights}
+        return had_copies and explained and all(map(self._follow_new_data, places))
+
+    def _follow_new_data(self, at: int) -> bool:
+        """Accept a parameter's new storage, unless other tensors are known to share it."""
+        storage = marks.storage_of(self._weights[at])
+        if storage is not self._storages[at]:
+            if hasattr(storage, "cw_level") or hasattr(storage, "cw_kept"):
+                return False
+            self._former_storages.append(weakref.ref(self._storages[at]))
+            self._storages[at] = storage
+            marks.mark(self._weights[at], marks.TAINTED, "state")
+        return True
 
     def await_copy(self) -> None:
         """Call this before a write of the state, which the mirror may still be copying from a GPU."""
         for event in self.copied:
             event.synchronize()
 
+    def before_update(self, optimizer: Any, step: int, *, skipping: bool) -> None:
+        position = next(at for at, one in enumerate(self.optimizers) if one is optimizer)
+        self.iterations.note_gate(optimizer)
+        self.groups_before = GroupsBeforeStep(self.optimizers)
+        self._turn = step, position, () if skipping else self.parameters
+
     def begin_step(self) -> None:
         self.writes.clear()
+        self._former_storages.clear()
+        self.counters = self.groups_before.changed()
+        if self._turn:
+            self.iterations.end_step(*self._turn)
+        self._copies.renew()
         self.written = devices.mark_streams(self.parameters)
 
     def fingerprints(self, step: int, *, of_all: bool) -> list[int]:
@@ -194,11 +318,17 @@ class TrainingState:
         slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS)
         for (at, _), data in zip(sampled, slices):
             found[at] = zlib.crc32(data, found[at])
+        # A region may write any element from the rank's own data, so these are compared whole.
+        wholes = [(at, devices.checksum_of(one)) for at, one in enumerate(parameters) if one in self._copies]
+        for at, checksum in wholes:
+            found[at] = zlib.crc32(pickle.dumps(checksum), found[at])
+        if self.counters:
+            found[0] = zlib.crc32(repr(self.counters).encode(), found[0])
         return found
 
     def buffer_values(self) -> list[bytes]:
         """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
-        buffers = [marks.local(one).detach() for one in self.buffers()]
+        buffers = [marks.local(one).detach() for one in self._journaled_tensors()]
         for at, buffer in enumerate(buffers):
             if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(at, 0) is not None:
                 now = devices.checksum_of(buffer)
@@ -249,21 +379,24 @@ class TrainingState:
         :param checksums: false for a version of the mirror, which has none.
         :raises ValueError: the file is damaged, or its state has another form.
         """
-        entries = list(self._entries())
+        entries = [*map(self._entry, self.parameters), *({"": one} for one in self._average_tensors())]
+        journaled = self._journaled_tensors()
         ahead: dict[int, int] = {}
-        if (len(sources), len(buffers)) != (len(entries), len(self.buffers())):
+        if (len(sources), len(buffers)) != (len(entries), len(journaled)):
             raise ValueError(
                 f"{len(sources)} parameters and {len(buffers)} buffers are not what the model has"
             )
         for position, (entry, (file, offset)) in enumerate(zip(entries, sources)):
             file.seek(offset)
             headers = pickle.load(file)  # noqa: S301 - written by a rank of this job
+            self._load_occasional_parts(entry, headers)
             if headers.keys() != entry.keys():
                 raise ValueError(f"the optimizer's state of parameter {position} has other entries")
+            places = {name: (holder, key) for name, holder, key in self._places(entry[""])}
             for name, (kind, header) in headers.items():
                 if kind == "value":
-                    number, _, key = name.partition(".")
-                    self.optimizers[int(number)].state[entry[""]][key] = header
+                    holder, key = places[name]
+                    holder[key] = header
                     continue
                 tensor, (form, checksum, writes) = entry[name], header
                 data = file.read(marks.local(tensor).nbytes)
@@ -275,12 +408,34 @@ class TrainingState:
                         f"the surviving ranks that supplied parameter {position} were at different "
                         "points of the step"
                     )
-        for buffer, data in zip(self.buffers(), buffers):
+        for buffer, data in zip(journaled, buffers):
             marks.overwrite(buffer, data)
         self.taint()
+        self._copies.renew()
         self.ahead = {key: writes for key, writes in ahead.items() if writes}
         for tensor in marks.tensors_in(entries):
             marks.mark(tensor, marks.HOLLOW if id(marks.storage_of(tensor)) in self.ahead else marks.TAINTED)
+
+    def _load_occasional_parts(self, entry: dict[str, Any], headers: dict[str, Any]) -> None:
+        """Assign the counters among `headers`, and add to `entry` the gradient whose values they have."""
+        if _COUNTERS in headers:
+            self.counters = headers.pop(_COUNTERS)[1]
+            assign_counters(self.optimizers, self.counters)
+        if _GRADIENT in headers and (gradient := entry[""].grad) is not None:
+            entry[_GRADIENT] = self.iterations.held[id(entry[""])] = gradient
+
+
+def _is_average(parameter: Any) -> bool:
+    """Tell whether the glue writes a parameter from the weights. The values of a small one are journaled."""
+    storage = marks.storage_of(parameter)
+    is_on_the_way = getattr(storage, "cw_of_weights", False) and not hasattr(storage, "cw_role")
+    return parameter.grad is None and (is_on_the_way or hasattr(storage, "cw_is_average"))
+
+
+def _whole_tensors(references: Sequence[Any]) -> list[Any]:
+    """Return the bytes of each storage that still exists, as a tensor."""
+    storages = [storage for one in references if (storage := one()) is not None]
+    return [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages]
 
 
 def _values(entry: Any) -> Any:

@@ -1,0 +1,66 @@
+"""The scalars that an optimizer's step assigns in its `param_groups`, as schedule-free AdamW and Prodigy do.
+
+A step's record is sent before those values exist. So they are the first note of the next step, and those of a
+replay's last step are rescued with the weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+Counters = dict[tuple[int, str], Any]
+"""Values by their key and the position of their group among those of all optimizers."""
+_SCALARS = (type(None), bool, int, float, str)
+
+
+class GroupsBeforeStep:
+    """The `param_groups` at the gate. Those of all optimizers, since one may step another."""
+
+    def __init__(self, optimizers: Sequence[Any] = ()) -> None:
+        self._groups = [(group, dict(group)) for group in _groups(optimizers)]
+
+    def _assigned(self) -> Counters:
+        """Return the scalars that have been assigned since, in place of scalars or under new keys."""
+        return {
+            (at, key): value
+            for at, (group, old) in enumerate(self._groups)
+            for key, value in group.items()
+            if key not in old or old[key] is not value
+            if isinstance(value, _SCALARS) and isinstance(old.get(key), _SCALARS)
+        }
+
+    def changed(self) -> Counters:
+        """Return those that have a new value. Whether an equal one is the same object differs by run."""
+        return {
+            (at, key): value
+            for (at, key), value in self._assigned().items()
+            if repr(value) != repr(self._groups[at][1].get(key, ...))
+        }
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        """Take those assignments back for the body, which looks for any other change."""
+        counters = self._assigned()
+        for at, key in counters:
+            group, old = self._groups[at]
+            if key in old:
+                group[key] = old[key]
+            else:
+                group.pop(key, None)
+        try:
+            yield
+        finally:
+            for (at, key), value in counters.items():
+                self._groups[at][0][key] = value
+
+
+def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
+    groups = _groups(optimizers)
+    for (at, key), value in counters.items():
+        groups[at][key] = value
+
+
+def _groups(optimizers: Sequence[Any]) -> list[dict[str, Any]]:
+    return [group for optimizer in optimizers for group in optimizer.param_groups]

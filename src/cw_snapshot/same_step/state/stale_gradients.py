@@ -1,0 +1,34 @@
+"""The hollow gradients that a replay's real steps still meet, such as those of a GAN's other model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from . import marks
+
+
+class StaleGradients:
+    """The hollow gradients before a region. Whoever uses them later is refused."""
+
+    def __init__(self, parameters: Sequence[Any]) -> None:
+        self._parameters = [
+            one for one in parameters if one.grad is not None and marks.level_of(one.grad) == marks.HOLLOW
+        ]
+        self.tensors = [one.grad for one in self._parameters]
+        self._versions = [one._version for one in self.tensors]
+
+    def written(self) -> list[Any]:
+        """Return those that the region may have written. A DTensor's version does not always tell."""
+        pairs = zip(self.tensors, self._versions)
+        return [one for one, version in pairs if one._version != version or marks.local(one) is not one]
+
+    def keep_hollow(self, *, accumulated: bool) -> None:
+        """Mark them again after the region.
+
+        :param accumulated: the region may have put the sum with an old gradient into a new tensor.
+        """
+        for parameter, old in zip(self._parameters, self.tensors):
+            marks.mark(old, marks.HOLLOW)
+            if accumulated and parameter.grad is not None:
+                marks.mark(parameter.grad, marks.HOLLOW)

@@ -1,0 +1,54 @@
+"""Copies of the parameters that regions write, as `forward` does with a momentum encoder.
+
+A rescue may find such a parameter before, within or after the next step's write, and the replay makes that
+write again. So a rescue saves the copy, which is from the end of the last step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from . import devices, marks
+
+MOST_BYTES = 2 << 30
+
+
+class WeightCopies:
+    """The copies are in host memory, since a job may need all of its GPU's."""
+
+    def __init__(self) -> None:
+        self._pairs: dict[int, tuple[Any, Any]] = {}
+
+    def __contains__(self, parameter: Any) -> bool:
+        return id(parameter) in self._pairs
+
+    def add(self, parameters: Sequence[Any]) -> None:
+        """Copy these too from the next `renew` on, unless all copies would exceed `MOST_BYTES`."""
+        new = [one for one in parameters if one not in self]
+        if sum(marks.local(one).nbytes for one in (*new, *self.tensors())) > MOST_BYTES:
+            return
+        with torch.inference_mode(mode=False):
+            for parameter in new:
+                part = marks.local(parameter)
+                copy = torch.empty(part.shape, dtype=part.dtype, device="cpu", pin_memory=part.is_cuda)
+                self._pairs[id(parameter)] = parameter, copy
+
+    def fits(self, parameter: Any) -> bool:
+        """Tell whether a parameter has a copy, and still has its shape and type."""
+        part, copy = marks.local(parameter), self.of(parameter)
+        return parameter in self and (part.shape, part.dtype) == (copy.shape, copy.dtype)
+
+    def renew(self) -> None:
+        for parameter, copy in self._pairs.values():
+            copy.copy_(marks.local(parameter).detach(), non_blocking=True)
+        devices.wait_for_streams([parameter for parameter, _ in self._pairs.values()])
+
+    def of(self, parameter: Any) -> Any:
+        """Return the tensor that has a parameter's values after the last step."""
+        return self._pairs[id(parameter)][1] if parameter in self else parameter
+
+    def tensors(self) -> list[Any]:
+        return [copy for _, copy in self._pairs.values()]
