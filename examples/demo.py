@@ -247,7 +247,8 @@ def lose_a_node(demo: Demo, out: Path, step: int) -> None:
     replay = demo.command("recover", JOB, "--spares", "n2", "--assume-dead", "n4", "--json")["same_step"]
     if replay["steps_lost"] != 0:
         raise DemoError(f"the recovery has lost steps: {replay['reason']}")
-    print(f"0 steps lost: the job goes on after step {replay['step']}, where n4 died")
+    lost = f"0 steps lost, {replay['computed_steps']} computed again"
+    print(f"{lost}: the job goes on after step {replay['step']}, where n4 died")
     print(f"{replay['skipped_steps']} steps since the snapshot did not have to be computed again")
 
 

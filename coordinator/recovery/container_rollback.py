@@ -28,9 +28,15 @@ from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Rollba
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.recovery.failure_detector import DeathUnprovenError
-from cw_snapshot.coordinator.recovery.same_step import RESCUE_LIMIT, SameStepRecovery, SameStepReport
+from cw_snapshot.coordinator.recovery.same_step import (
+    RESCUE_LIMIT,
+    SameStepRecovery,
+    SameStepReport,
+    restore_bytes_of,
+)
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
+from cw_snapshot.storage.format.commit import Commit
 
 _SHOWN = 8
 
@@ -249,13 +255,14 @@ class ContainerRollback:
             }
             answers_of(ask_all(ends))
 
-    def rescue_survivors(self, found: ContainerSurvey, snapshot: str) -> str:
+    def rescue_survivors(self, found: ContainerSurvey, commit: Commit) -> str:
         """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
         recovery = SameStepRecovery(self.job, self.cluster, found.awake)
-        recovery.rescue([(one.node, one.tree) for one in found.seen if one.runs], snapshot)
+        survivors = [(one.node, one.tree) for one in found.seen if one.runs]
+        recovery.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
         return recovery.report.reason
 
-    def rescue_and_end_survivors(self, before: ContainerSurvey, snapshot: str) -> None:
+    def rescue_and_end_survivors(self, before: ContainerSurvey, commit: Commit) -> None:
         """Have the survivors rescued and ended. A standby comes first, since it may have begun already, and
         of two that do this, one ends them too early for the other. If no standby is at it, do it here.
 
@@ -282,7 +289,7 @@ class ContainerRollback:
         except CwError as error:
             error.evidence.append("the surviving ranks are marked for a rollback, but were not ended")
             raise
-        self.end_survivors(found, self.rescue_survivors(found, snapshot))
+        self.end_survivors(found, self.rescue_survivors(found, commit))
 
     def await_restore(
         self, before: ContainerSurvey, first_node: str, ended: int | None = None
@@ -319,7 +326,8 @@ class ContainerRollback:
         while True:
             try:
                 with self.cluster.connect([node := trees[0].node]) as clients:
-                    report = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))["report"]
+                    outcome = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))
+                report = outcome["report"] and outcome["report"] | outcome.get("traffic", {})
                 heard = time.monotonic()
             except CwError as error:
                 if causing_signal(error) or time.monotonic() - heard > deadlines.ROLLBACK.total_seconds():

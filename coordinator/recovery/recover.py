@@ -57,6 +57,7 @@ from cw_snapshot.coordinator.recovery.same_step import (
     ReplayRefusedError,
     SameStepRecovery,
     has_hook,
+    restore_bytes_of,
 )
 from cw_snapshot.coordinator.recovery.snapshot_choice import choose_snapshots, offered_snapshots
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -339,7 +340,7 @@ class Recovery:
     ) -> SameStepRecovery:
         replay = SameStepRecovery(self._job, self._cluster, list(found.survey.awake))
         current = (tree for tree in running if tree.incarnation >= found.job.incarnation)
-        replay.rescue([(tree.node, tree.tree) for tree in current], commit.snapshot)
+        replay.rescue([(tree.node, tree.tree) for tree in current], commit.snapshot, restore_bytes_of(commit))
         replay.begin_copy(nodes)
         self._timer.lap("rescue")
         return replay
@@ -412,7 +413,7 @@ class Recovery:
         if not request.plan_only:
             self._begin_operation(job, commit)
             if has_hook(commit) and chosen:
-                rollback.rescue_and_end_survivors(containers, commit.snapshot)
+                rollback.rescue_and_end_survivors(containers, commit)
                 self._timer.lap("rescue")
             else:
                 rollback.end_survivors(containers)

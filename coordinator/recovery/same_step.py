@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from threading import Thread
 
@@ -30,8 +30,10 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
+from cw_snapshot.same_step.mirror.slot import Stamp
+from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
 from cw_snapshot.storage.format.commit import Commit
 
 _QUICK, _STOPPING, _COPYING = timedelta(seconds=30), timedelta(minutes=2), timedelta(minutes=30)
@@ -39,6 +41,10 @@ RESCUE_LIMIT = _STOPPING + _COPYING
 _STALL = timedelta(minutes=15)
 """How long a replay may make no step before `recover` stops watching it."""
 _POLL_SECONDS, _QUESTIONS_PER_SECOND = 0.2, 200
+_WHOLE_PLANS = 3
+"""How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
+TRAFFIC_FIELDS = ("network_bytes", "disk_bytes", "lost_state_bytes", "short_of_memory")
+"""The fields of a `SameStepReport` that 56b7c01c lacks."""
 
 
 class ReplayBrokenError(Exception):
@@ -62,10 +68,20 @@ class SameStepReport:
     computed_steps: int = 0
     steps_lost: int | None = None
     reason: str = ""
+    network_bytes: int | None = None
+    disk_bytes: int | None = None
+    lost_state_bytes: int | None = None
+    short_of_memory: list[str] = field(default_factory=list)
 
 
 def has_hook(commit: Commit) -> bool:
     return wants_same_step((summary_of(commit).get("cluster_job") or {}).get("labels", {}))
+
+
+def restore_bytes_of(commit: Commit) -> int:
+    """Return the memory that the restore of a snapshot needs for an average tree."""
+    pages = summary_of(commit).get("take", {}).get("pages")
+    return pages.get("seen_bytes", 0) // max(len(commit.nodes), 1) if pages else 0
 
 
 class SameStepRecovery:
@@ -77,8 +93,11 @@ class SameStepRecovery:
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
         self._kept: StoredReplayPlan | None = None
-        self._holders: dict[str, list[str]] = defaultdict(list)
-        """The nodes that have each file of the rescue."""
+        self._holders = RescueHolders()
+        self._read_excerpts: set[str] = set()
+        """The nodes whose agents need no whole plan."""
+        self._ranks: dict[str, list[int]] = defaultdict(list)
+        """Those of each node after the restore. A node may have several containers of the job."""
         self._ports: dict[str, int] = {}
         self._key = secrets.token_hex(32)
         self._early: Future[None] = Future()
@@ -104,12 +123,13 @@ class SameStepRecovery:
             self._refusal = str(error)
         self._kept, self.report.reason = None, error.message if isinstance(error, CwError) else str(error)
 
-    def rescue(self, survivors: Iterable[tuple[str, int]], snapshot: str) -> None:
+    def rescue(self, survivors: Iterable[tuple[str, int]], snapshot: str, restore_bytes: int = 0) -> None:
         """Get journals and tensors out of the survivors, or find those of an earlier rescue.
 
         The survivors never train again, so call this only once it is certain that they will be ended.
 
         :param survivors: the node and number of each tree that runs.
+        :param restore_bytes: see :func:`restore_bytes_of`.
         """
         job, number, trees = self._job, secrets.randbits(48) + 1, dict[str, list[int]]()
         for node, tree in survivors:
@@ -120,28 +140,57 @@ class SameStepRecovery:
             }
             answers = self._ask(asked.RESCUE, wanted, _STOPPING)
             self._kept = kept = _choose(answers, trees, number, snapshot)
-            for node, answer in answers.items():
-                for one in () if isinstance(answer, CwError) else answer["kept"]:
-                    self._note_files(node, one["files"] if one["number"] == kept["number"] else [])
+            told = {node: one for node, one in answers.items() if not isinstance(one, CwError)}
+            self._read_excerpts = {node for node, one in told.items() if "excerpts" in one}
+            for node, answer in told.items():
+                for one in _stored_rescues(answer):
+                    self._holders.note_offered(node, one["files"] if one["number"] == kept["number"] else [])
             if kept["number"] == number:
-                saving = {n: asked.SaveQuestion(job=job, kept=kept, trees=t) for n, t in trees.items()}
-                for node, saved in self._ask(asked.SAVE, saving, _COPYING).items():
-                    if isinstance(saved, CwError):  # another donor may do
-                        self.report.reason = f"{node}: {saved.message}"
-                    self._note_files(node, [] if isinstance(saved, CwError) else saved["files"])
-            self._sources("", range(len(kept["plan"]["groups"])))
+                kept["restore_bytes"] = restore_bytes
+                self._save(told, trees)
+            try:
+                self._holders.require_all(kept["plan"])
+            except RollbackNeededError as error:
+                raise RollbackNeededError(self.report.reason or str(error)) from error
             self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
+
+    def _save(self, told: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
+        """Have the donors write their tensors, or the nodes link the mirror's slots."""
+        ranks = {
+            node: [one["own"]["rank"] for one in answer["reports"]]
+            + [rank for rank, _, _ in answer.get("versions", ())]
+            for node, answer in told.items()
+        }
+        plans = self._plans_for({node: own for node, own in ranks.items() if own})
+        saving = {
+            node: asked.SaveQuestion(job=self._job, kept=plan, trees=trees.get(node, []))
+            for node, plan in plans.items()
+        }
+        for node, saved in self._ask(asked.SAVE, saving, _COPYING).items():
+            if isinstance(saved, CwError):  # another donor may do
+                self.report.reason = f"{node}: {saved.message}"
+            else:
+                self._holders.note_offered(node, saved["files"])
+
+    def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
+        assert self._kept is not None
+        return asked.excerpt_of(self._kept, ranks) if node in self._read_excerpts else self._kept
+
+    def _plans_for(self, ranks: Mapping[str, Iterable[int]]) -> dict[str, StoredReplayPlan]:
+        """Return the plan for each node to keep. The whole ones go to nodes that are far apart."""
+        assert self._kept is not None
+        keepers = list(ranks)[:: max(1, len(ranks) // _WHOLE_PLANS)][:_WHOLE_PLANS]
+        return {n: self._kept if n in keepers else self._plan_for(n, own) for n, own in ranks.items()}
 
     def begin_copy(self, nodes: Sequence[str]) -> None:
         """Begin to copy what was rescued to the job's next `nodes`, so that it arrives during the restore."""
         if (kept := self._kept) is None:
             return
-        holders = {node for holding in self._holders.values() for node in holding}
         offer = asked.OfferQuestion(job=self._job, number=kept["number"], key=self._key)
         try:
-            offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(holders, offer), _QUICK))
+            offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(self._holders.nodes, offer), _QUICK))
         except CwError as error:
             self.give_up(error)
             return
@@ -149,11 +198,11 @@ class SameStepRecovery:
         # Most launchers number the ranks in the order of the trees. `hand_over` gets what is lacking.
         share = len(kept["plan"]["groups"]) // len(nodes)
         ranks = [range(tree * share, (tree + 1) * share) for tree in range(len(nodes))]
-        # With the journals of its neighbour too, so that the rescue outlives another death.
-        likely = {
-            node: self._sources(node, ranks[tree]) | self._sources(node, ranks[tree - 1], tensors=False)
-            for tree, node in enumerate(nodes)
-        }
+        likely = defaultdict[str, dict[str, list[str]]](dict)
+        for tree, node in enumerate(nodes):
+            likely[node] |= self._holders.sources(node, kept["plan"], ranks[tree])
+            # So that the rescue outlives another death.
+            likely[node] |= self._holders.second_copies(node, ranks[tree - 1])
 
         def copy() -> None:
             try:
@@ -164,41 +213,26 @@ class SameStepRecovery:
 
         Thread(target=copy, name="rescue", daemon=True).start()
 
-    def _note_files(self, node: str, files: Iterable[str]) -> None:
-        for name in files:
-            self._holders[name].append(node)
-
-    def _sources(self, node: str, ranks: Iterable[int], *, tensors: bool = True) -> dict[str, str]:
-        """Return the files that some ranks need, each with the node from which `node` gets it."""
-        assert self._kept is not None
-        found = {}
-        for rank in ranks:
-            journal = f"journal-{rank}" if f"journal-{rank}" in self._holders else f"mirror-{rank}"
-            groups = needed_groups(self._kept["plan"], rank) if tensors else ()
-            for name in (journal, *(f"tensors-{group}" for group in groups)):
-                if not (holders := self._holders.get(name)):
-                    what = "journal" if name == journal else "state"
-                    raise RollbackNeededError(
-                        self.report.reason or f"no living node has the {what} of rank {rank}"
-                    )
-                found[name] = holders[hash(node) % len(holders)]  # so that spares use different donors
-        return found
-
-    def _fetch(self, sources: Mapping[str, Mapping[str, str]]) -> None:
-        """Have each node get its files, as :meth:`_sources` names them."""
-        assert self._kept is not None
+    def _fetch(self, sources: Mapping[str, Mapping[str, Sequence[str]]]) -> None:
+        """Have each node get its files from the nodes that are named for them."""
         hosts = {node: self._cluster.address(node).rpartition(":")[0].strip("[]") for node in self._ports}
-        questions = {
-            node: asked.FetchQuestion(
+        questions = {}
+        for node, kept in self._plans_for({node: () for node, own in sources.items() if own}).items():
+            donors = {
+                name: [(hosts[at], self._ports[at]) for at in own] for name, own in sources[node].items()
+            }
+            questions[node] = asked.FetchQuestion(
                 job=self._job,
-                number=self._kept["number"],
+                number=kept["number"],
                 key=self._key,
-                kept=self._kept,
-                sources={name: (hosts[at], self._ports[at]) for name, at in own.items()},
+                kept=kept,
+                sources={name: own[0] for name, own in donors.items()},
+                other_sources={name: own[1:] for name, own in donors.items()},
             )
-            for node, own in sources.items()
-        }
-        answers_of(self._ask(asked.FETCH, questions, _COPYING))
+        answers = self._ask(asked.FETCH, questions, _COPYING)
+        for node, answer in answers.items():
+            self._holders.note_fetched(node, () if isinstance(answer, CwError) else sources[node])
+        answers_of(answers)
 
     def hand_over_recorded(self, jobs: ClusterJobStore) -> ClusterJob | None:
         """Do :meth:`hand_over` under the job's lock, since a take must not stop ranks that have begun to
@@ -225,13 +259,13 @@ class SameStepRecovery:
             states = answers_of(hook_states(job, self._cluster))
             if sum(len(one["ranks"]) for one in states.values()) < len(kept["plan"]["groups"]):
                 raise RollbackNeededError("the snapshot was taken before the job's first step")
-            ranks = defaultdict[str, list[int]](list)  # a node may have several containers of the job
             for tree, state in states.items():
-                ranks[job.nodes[tree]] += state["ranks"]
-            self._fetch({node: self._sources(node, own) for node, own in ranks.items()})
-            with self._cluster.connect(list(ranks)) as clients:
+                self._ranks[job.nodes[tree]] += state["ranks"]
+            self._fetch({n: self._holders.sources(n, kept["plan"], own) for n, own in self._ranks.items()})
+            plans = [self._plan_for(node, states[tree]["ranks"]) for tree, node in enumerate(job.nodes)]
+            with self._cluster.connect(list(self._ranks)) as clients:
                 orders = {
-                    tree: (clients[node], asked.ReplayQuestion(job=job.id, tree=tree, kept=kept))
+                    tree: (clients[node], asked.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
                     for tree, node in enumerate(job.nodes)
                 }
                 answers_of(ask_each(asked.REPLAY, orders, _QUICK))
@@ -288,14 +322,28 @@ class SameStepRecovery:
                     f"the replay has stalled at step {step} and is not verified; see the job's log"
                 )
                 return
-        self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
+        costs = self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
+        self._note_costs({node: one for node, one in costs.items() if not isinstance(one, CwError)})
+
+    def _note_costs(self, costs: Mapping[str, asked.DropAnswer]) -> None:
+        """Add up the nodes' counts, unless one of the job's nodes has given none."""
+        report = self.report
+        report.short_of_memory = sorted(node for node, one in costs.items() if one.get("memory_was_short"))
+        if self._kept and all(costs.get(node) for node in self._ranks):
+            report.network_bytes = sum(one.get("network_bytes", 0) for one in costs.values())
+            report.disk_bytes = sum(one.get("disk_bytes", 0) for one in costs.values())
+            sizes = {node: one.get("sizes", {}) for node, one in costs.items()}
+            report.lost_state_bytes = self._holders.lost_state_bytes(self._kept["plan"], self._ranks, sizes)
 
     def _note_outcome(self, kept: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
         plan, report, first = kept["plan"], self.report, max(one["first_skipped"] for one in states)
-        report.step, report.steps_lost = plan["target"], max(0, kept["newest_step"] - plan["target"])
+        behind = max(0, kept["newest_step"] - plan["target"])
+        # The mirror promises no more than its newest whole version. The job computes the later steps again.
+        after_version = behind if plan.get("mirrored") else 0
+        report.step, report.steps_lost = plan["target"], behind - after_version
         report.skipped_steps = plan["target"] - first + 1 if first else 0
         taken_at = max(one["taken_at"] for one in states)
-        report.computed_steps = max(0, plan["target"] - report.skipped_steps - taken_at)
+        report.computed_steps = max(0, plan["target"] - report.skipped_steps - taken_at) + after_version
         if not first:
             report.steps_lost, report.reason = (
                 None,
@@ -305,19 +353,28 @@ class SameStepRecovery:
             report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
 
 
+def _stored_rescues(answer: RescueAnswer) -> list[asked.StoredRescue]:
+    return [*answer["kept"], *answer.get("excerpts", ())]
+
+
 def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[StoredReplayPlan]:
     """Return the plans of unfinished recoveries from this snapshot.
 
     :raises _RefusedBeforeError: a rank has refused one, and would again.
     """
-    earlier = [kept for answer in answers for kept in answer["kept"] if kept["snapshot"] == snapshot]
+    earlier = [kept for answer in answers for kept in _stored_rescues(answer) if kept["snapshot"] == snapshot]
     if refusal := next((kept["refusal"] for kept in earlier if kept["refusal"]), ""):
         raise _RefusedBeforeError(refusal)
     return [
         StoredReplayPlan(
-            number=kept["number"], snapshot=snapshot, plan=kept["plan"], newest_step=kept["newest_step"]
+            number=kept["number"],
+            snapshot=snapshot,
+            plan=kept["plan"],
+            newest_step=kept["newest_step"],
+            restore_bytes=kept.get("restore_bytes", 0),
         )
         for kept in earlier
+        if "parts" not in kept
     ]
 
 
@@ -332,9 +389,12 @@ def _choose(
     try:
         if not (reports := [one for answer in told for one in answer["reports"]]):
             raise RollbackNeededError("no rank survived whose state could be saved")
+        versions = {Stamp(*one) for answer in told for one in answer.get("versions", ())}
         newest = max(int(one["step"]) for one in reports)
         plans.append(
-            StoredReplayPlan(number=number, snapshot=snapshot, plan=make_plan(reports), newest_step=newest)
+            StoredReplayPlan(
+                number=number, snapshot=snapshot, plan=make_plan(reports, versions), newest_step=newest
+            )
         )
     except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
         if not plans:

@@ -13,7 +13,12 @@ from dataclasses import asdict
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
-from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, ReplayRefusedError, SameStepRecovery
+from cw_snapshot.coordinator.recovery.same_step import (
+    TRAFFIC_FIELDS,
+    ReplayBrokenError,
+    ReplayRefusedError,
+    SameStepRecovery,
+)
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError
@@ -71,4 +76,5 @@ class StandbyReplay:
 
     def _save(self, *, leading: bool) -> None:
         report = None if leading else asdict(self._recovery.report)
-        save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report)
+        traffic = report and {name: report.pop(name) for name in TRAFFIC_FIELDS}
+        save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report, traffic)

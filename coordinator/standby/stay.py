@@ -173,7 +173,7 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
         if rescuer:
             noted.enter_context(caller.standbys.rescuing(job))
             caller.log(f"saving the newest state of {job} from its surviving ranks")
-            no_replay = rollback.rescue_survivors(now, newest.snapshot)
+            no_replay = rollback.rescue_survivors(now, newest)
         caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
         rollback.end_survivors(now, no_replay)
     with suppress(CwError):  # they would wait long for the lost tree, or for the store

@@ -176,7 +176,7 @@ def test_a_policy_injects_the_hook_takes_after_a_checkpoint_and_recovers(engine,
         eventually("a second take", lambda: len(engine.snapshots()) == 2, 150)
         cluster.wait_steps(STEPS)
         cluster.lab.kill("n2")
-        runner.says("; 0 steps lost; ")
+        runner.says("; 0 steps lost, ")
         assert "not-same-step" not in runner.log.read_text()
     finally:
         runner.stop()

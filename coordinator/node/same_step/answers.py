@@ -9,17 +9,19 @@ from typing import Any, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.node.mirror.folders import take_away, whole_slots
 from cw_snapshot.coordinator.node.same_step import transfer
-from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues
+from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
-from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome, replay_traffic
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.plan import RescueReport, needed_groups
+from cw_snapshot.same_step import journal
+from cw_snapshot.same_step.plan import RescueReport
 from cw_snapshot.snapshot.kernel import tree as trees
 
 _WRITING = timedelta(minutes=30)
@@ -105,20 +107,21 @@ def _add_fingerprints(
 def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> asked.RescueAnswer:
     """Stop the weights of this node's ranks from changing, and keep their journals."""
     job = question["job"]
-    answer = asked.RescueAnswer(reports=[], problems=[], kept=[])
+    answer = asked.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
     for earlier in RescueFolder.all_of(settings.state_dir, job):
         if kept := earlier.plan():
             refusal = _earlier_refusal(settings, job, earlier)
-            answer["kept"].append({**kept, "files": earlier.names(), "refusal": refusal})
+            listed = answer["excerpts"] if "parts" in kept else answer["kept"]
+            listed.append({**kept, "files": earlier.names(), "refusal": refusal})
             if not refusal:  # the recovery is about to end that replay, which would then look like a failure
                 earlier.forget_progress()
     folder = RescueFolder(settings.state_dir, job, question["number"])
 
-    def one(rank: HookedRank) -> None:
+    def one(rank: HookedRank, in_memory: bool) -> None:
         try:
             with (
-                folder.writing(f"journal-{rank.rank}") as own,
-                folder.writing(f"mirror-of-{rank.rank}") as copy,
+                folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as own,
+                folder.writing(f"mirror-of-{rank.rank}", in_memory=in_memory) as copy,
             ):
                 report = ask_hook(rank.pid, "rescue", [own, copy], _STOPPING)
             # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
@@ -132,8 +135,11 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
     for tree in question["trees"]:
         ranks, obstacle = _ranks(_view(settings, job, tree))
         answer["problems"] += [] if ranks else [obstacle]
+        # A journal's size is not known beforehand, so the rank allocates its pages.
+        fit = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
         with ThreadPoolExecutor(len(ranks) or 1) as threads:
-            list(threads.map(one, ranks))
+            list(threads.map(one, ranks, [fit] * len(ranks)))
+    answer["versions"] = [slot.stamp for slot in take_away(settings.state_dir, job, question["number"])]
     return answer
 
 
@@ -149,25 +155,51 @@ def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
 
 
 def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.FilesAnswer:
+    """Put the state after the plan's target into the rescue, as far as this node has it."""
+    kept = question["kept"]
+    folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
+    if kept["plan"].get("mirrored"):
+        _link_versions(settings, question, folder)
+    else:
+        _write_tensors(settings, question, folder)
+    folder.keep_plan(kept)
+    return {"files": folder.names()}
+
+
+def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
+    """Link the plan's versions. Those of other nodes' ranks let the rescue outlive another death."""
+    kept, slots = question["kept"], whole_slots(settings.state_dir, question["job"])
+    parts = asked.parts_of(kept, [slot.stamp.rank for slot in slots])
+    for slot in slots:
+        rank, step, token = slot.stamp
+        if rank in parts and (step, token) == (kept["plan"]["target"], parts[rank].get("token")):
+            folder.link(f"tensors-{rank}", slot.path)
+
+
+def _write_tensors(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
     """Have one donor of each group on this node write its tensors."""
     kept = question["kept"]
-    plan, folder = kept["plan"], RescueFolder(settings.state_dir, question["job"], kept["number"])
     ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
-    usable = set(plan["donors"])
-    donors = {plan["groups"][one.rank]: one for one in ranks if one.rank in usable}
-
+    parts = asked.parts_of(kept, [one.rank for one in ranks])
+    donors = {part["group"]: one for one in ranks if (part := parts.get(one.rank)) and part["is_donor"]}
+    sizes = {group: _announced_bytes(one) for group, one in donors.items()}
     # Before any writes: the donors of a node write at once, and each would find room for itself alone.
-    sizes = (ask_hook(one.pid, "size").get("bytes", 0) for one in donors.values() if one.mirrors is not None)
-    folder.require_room(sum(size for size in sizes if isinstance(size, int)))
+    has_room = folder.choose_memory(sum(sizes.values()), kept)
 
     def one(group: int) -> None:
-        with folder.writing(f"tensors-{group}") as file:
-            ask_hook(donors[group].pid, "tensors", [file], _WRITING, step=plan["target"])
+        with folder.writing(
+            f"tensors-{group}", sizes[group], in_memory=has_room and sizes[group] > 0
+        ) as file:
+            ask_hook(donors[group].pid, "tensors", [file], _WRITING, step=kept["plan"]["target"])
 
     with ThreadPoolExecutor(len(donors) or 1) as threads:
         list(threads.map(one, donors))
-    folder.keep_plan(kept)
-    return {"files": folder.names()}
+
+
+def _announced_bytes(rank: HookedRank) -> int:
+    """Return how many bytes a donor will write at least; 0 if its hook is too old to say."""
+    size = ask_hook(rank.pid, "size").get("bytes") if rank.mirrors is not None else 0
+    return max(size, 0) if isinstance(size, int) else 0
 
 
 def offer(_node: str, settings: Settings, question: asked.OfferQuestion) -> asked.OfferAnswer:
@@ -178,39 +210,49 @@ def offer(_node: str, settings: Settings, question: asked.OfferQuestion) -> aske
 def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAnswer:
     folder = RescueFolder(settings.state_dir, question["job"], question["number"])
     folder.keep_plan(question["kept"])
-    transfer.fetch(folder, bytes.fromhex(question["key"]), question["sources"])
+    others = question.get("other_sources", {})
+    sources = {
+        name: [(host, port) for host, port in (first, *others.get(name, ()))]
+        for name, first in question["sources"].items()
+    }
+    transfer.RescueFetch(folder, bytes.fromhex(question["key"])).fetch(sources, question["kept"])
     return {}
 
 
 def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> NoAnswer:
     """Give a restored tree's ranks the plan and their files."""
-    tree, number, plan = question["tree"], question["kept"]["number"], question["kept"]["plan"]
+    tree, kept = question["tree"], question["kept"]
     view = _view(settings, question["job"], tree)
-    folder = RescueFolder(settings.state_dir, question["job"], number)
-    for one in _ranks(view)[0]:
-        journal = f"journal-{one.rank}" if f"journal-{one.rank}" in folder.names() else f"mirror-{one.rank}"
-        groups, progress = (
-            needed_groups(plan, one.rank),
-            f"progress-{tree}-{view.record.incarnation}-{one.rank}",
-        )
-        names = [(journal, "rb"), (progress, "w+b"), *((f"tensors-{group}", "rb") for group in groups)]
+    folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
+    ranks, present = _ranks(view)[0], folder.names()
+    parts = asked.parts_of(kept, [one.rank for one in ranks])
+    for one in ranks:
+        part = parts[one.rank]
+        groups = sorted(set(part["sources"])) or [part["group"]]
+        names = [
+            (f"journal-{one.rank}" if f"journal-{one.rank}" in present else f"mirror-{one.rank}", "rb"),
+            (f"progress-{tree}-{view.record.incarnation}-{one.rank}", "w+b"),
+            *((f"tensors-{group}", "rb") for group in groups),
+        ]
+        if lacking := [name for name, mode in names if mode == "rb" and name not in present]:
+            raise FileNotFoundError(f"the rescue has lost its file {lacking[0]}")
+        order: dict[str, Any] = {"sources": part["sources"], "groups": groups}
+        order["steps"] = [kept["plan"]["start"], kept["plan"]["target"]]
         with ExitStack() as opened:
             files: list[Any] = [opened.enter_context((folder.path / name).open(mode)) for name, mode in names]
-            sources, steps = (
-                plan["sources"].get(str(plan["groups"][one.rank]), []),
-                [plan["start"], plan["target"]],
-            )
-            ask_hook(one.pid, "replay", files, number=number, steps=steps, sources=sources, groups=groups)
+            ask_hook(one.pid, "replay", files, number=kept["number"], **order)
     return {}
 
 
 def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.ReplayOutcomeAnswer:
-    return {"report": replay_outcome(settings.state_dir, question["job"])}
+    report = replay_outcome(settings.state_dir, question["job"])
+    return {"report": report, "traffic": replay_traffic(settings.state_dir, question["job"])}
 
 
-def drop(_node: str, settings: Settings, question: JobQuestion) -> NoAnswer:
+def drop(_node: str, settings: Settings, question: JobQuestion) -> asked.DropAnswer:
+    costs = rescue_costs(settings.state_dir, question["job"])
     drop_rescues(settings.state_dir, question["job"])
-    return {}
+    return costs
 
 
 HANDLERS = {

@@ -1,34 +1,46 @@
 """The folder in which a node keeps one rescue of a job. It outlives the ranks and the `recover` command.
 
-Journals and tensors are the job's pickles: root only copies them. A file has its name only once it is whole.
+Journals and tensors are the job's pickles: root only copies them. They are in memory if that has room, and
+else on the state directory's disk. A file has its name only once it is whole.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
-import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import IO, Any
 
-from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
-from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
+from cw_snapshot.coordinator.node.mirror.folders import drop_taken
+from cw_snapshot.coordinator.protocol.messages.same_step import DropAnswer, StoredReplayPlan
+from cw_snapshot.coordinator.records.jobs.rescues import (
+    free_orphaned_memory,
+    make_memory_folder,
+    remove_rescues,
+    rescues_folder,
+)
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.job_log import disk_reserve
+from cw_snapshot.snapshot.kernel import cgroups, work_folder
+from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
+_MOST_UNANNOUNCED_BYTES = 256 << 20
+"""By how much a file in memory may exceed its announced size, which leaves out the pickled headers."""
+_RECEIVED, _SHORT = "received", "memory-was-short"
 
 
 class NoRoomForRescueError(CwError):
     """The state directory has no room for the {needed_mib} MiB of weights and training state that a same-step
-    recovery must save. A job may use {share_mib} MiB of that directory.
+    recovery must save, and neither has the node's memory. A job may use {share_mib} MiB of that directory.
 
     Fix: free space on the state directory's disk, or use a larger disk. Twice the needed size must be free.
     """
@@ -38,8 +50,8 @@ class NoRoomForRescueError(CwError):
 
 
 class RescueFolder:
-    """Has `journal-RANK`, `mirror-RANK` (the copy from another node), `tensors-GROUP`, `plan.json`, and
-    `progress-TREE-INCARNATION-RANK` for each rank that was given the plan.
+    """Has `journal-RANK`, `mirror-RANK` (the copy from another node), `tensors-GROUP`, `plan.json` or
+    `excerpt.json`, and `progress-TREE-INCARNATION-RANK` for each rank that was given the plan.
     """
 
     def __init__(self, state_dir: Path, job: str, number: int) -> None:
@@ -49,16 +61,76 @@ class RescueFolder:
     def all_of(cls, state_dir: Path, job: str) -> list[RescueFolder]:
         return [cls(state_dir, job, int(one.name)) for one in rescues_folder(state_dir, job).glob("[0-9]*")]
 
-    @contextmanager
-    def writing(self, name: str) -> Iterator[IO[bytes]]:
+    def _create(self) -> None:
         self.path.parents[1].mkdir(mode=0o700, exist_ok=True)
         self.path.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=self.path) as file:
+
+    @contextmanager
+    def writing(self, name: str, size: int = 0, *, in_memory: bool = False) -> Iterator[IO[bytes]]:
+        """Yield a new file, which gets its name if the block ends without an error.
+
+        :param size: the bytes that it will have at least. They are allocated now: so a lack of room shows
+            before minutes of writing, and the pages do not count against the memory limit of the job.
+        """
+        self._create()
+        with tempfile.NamedTemporaryFile(
+            dir=make_memory_folder(self.path) if in_memory else self.path
+        ) as file:
+            if size:
+                os.posix_fallocate(file.fileno(), 0, size)
             yield file
             file.flush()
-            self.require_room(0)  # a rank may have written more than it has announced
-            (self.path / name).unlink(missing_ok=True)
-            (self.path / name).hardlink_to(file.name)
+            # A rank may have written more than it has announced.
+            if not in_memory:
+                self.require_room(0)
+            elif os.fstat(file.fileno()).st_size > 2 * (size + _MOST_UNANNOUNCED_BYTES):
+                raise OSError(errno.EFBIG, f"{name} is far larger than was announced")
+            whole = Path(file.name).with_name(name)
+            whole.unlink(missing_ok=True)
+            whole.hardlink_to(file.name)
+            if in_memory:
+                self.link(name, whole)
+
+    def link(self, name: str, file: Path) -> None:
+        """Make a whole file in memory part of the rescue, without a copy."""
+        self._create()
+        (self.path / name).unlink(missing_ok=True)
+        (self.path / name).symlink_to(file)
+
+    def fits_in_memory(self, nbytes: int, pids: Iterable[int], restore_bytes: int = 0) -> bool:
+        """Return whether the node's memory has room for `nbytes` more of the job's rescues.
+
+        They may take half of what is free, in /dev/shm and under each memory limit of the processes that
+        allocate the pages. They must also leave `restore_bytes` of the machine's memory to the restore.
+        """
+        if work_folder.why_unsafe():
+            return False
+        free_orphaned_memory()
+        used = 0
+        for file in self.path.parent.glob("*/*"):
+            with suppress(FileNotFoundError):
+                used += file.stat().st_size if file.is_symlink() else 0
+        rooms = [group.headroom for group in cgroups.memory_of(pids)]  # the machine's is last
+        tmpfs = free_bytes(work_folder.PARENT)
+        free = min(rooms) if tmpfs is None else min(*rooms, tmpfs)
+        return used + 2 * nbytes <= free and nbytes <= rooms[-1] - restore_bytes
+
+    def choose_memory(self, nbytes: int, kept: StoredReplayPlan) -> bool:
+        """Return whether files of this total size go to memory, and not to the disk.
+
+        :raises NoRoomForRescueError: neither has room.
+        """
+        if not nbytes or self.fits_in_memory(nbytes, [os.getpid()], kept.get("restore_bytes", 0)):
+            return True
+        self.require_room(nbytes)
+        self._create()
+        (self.path / _SHORT).touch()
+        return False
+
+    def note_received(self, nbytes: int) -> None:
+        self._create()
+        with (self.path / _RECEIVED).open("a") as file:
+            file.write(f"{nbytes}\n")
 
     def require_room(self, nbytes: int) -> None:
         """Check that the job's rescues fit into its share of the disk with `nbytes` more.
@@ -69,7 +141,7 @@ class RescueFolder:
         used = 0
         for file in self.path.parent.glob("*/*"):
             with suppress(FileNotFoundError):
-                seen = file.stat()
+                seen = file.lstat()
                 used += seen.st_blocks * 512 // max(seen.st_nlink, 1)
         disk = os.statvfs(self.path.parents[2])
         share = max(disk.f_bavail * disk.f_frsize + used - disk_reserve.reserve(disk), 0) // 2
@@ -77,16 +149,20 @@ class RescueFolder:
             raise NoRoomForRescueError(needed_mib=-(-(used + nbytes) >> 20), share_mib=share >> 20)
 
     def names(self) -> list[str]:
-        return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name))
+        """Return its journals and tensors. Only these may be opened."""
+        return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name) and _is_ours(one))
 
     def keep_plan(self, kept: StoredReplayPlan) -> None:
-        with self.writing("plan.json") as file:
+        # An older agent would take an excerpt under the old name for a whole plan.
+        with self.writing("excerpt.json" if "parts" in kept else "plan.json") as file:
             file.write(json.dumps(kept).encode())
 
     def plan(self) -> StoredReplayPlan | None:
-        with suppress(OSError, ValueError):
-            kept: StoredReplayPlan = json.loads((self.path / "plan.json").read_bytes())
-            return kept
+        """Return the whole plan if this node has it, or else its excerpt."""
+        for name in ("plan.json", "excerpt.json"):
+            with suppress(OSError, ValueError):
+                kept: StoredReplayPlan = json.loads((self.path / name).read_bytes())
+                return kept
         return None
 
     def progress(self, pattern: str) -> dict[Path, dict[str, Any]]:
@@ -107,9 +183,35 @@ class RescueFolder:
             path.unlink(missing_ok=True)
 
 
+def _is_ours(file: Path) -> bool:
+    """Return whether a file of a rescue still exists. A reboot takes those in memory, and any user can then
+    make a file at the path that a link names.
+    """
+    try:
+        target = file.readlink() if file.is_symlink() else None
+        return not target or all(one.lstat().st_uid in (0, os.geteuid()) for one in (target, *target.parents))
+    except OSError:
+        return False
+
+
+def rescue_costs(state_dir: Path, job: str) -> DropAnswer:
+    """Count what a job's rescues have received from other nodes and written to this node's disk."""
+    costs = DropAnswer(network_bytes=0, disk_bytes=0, memory_was_short=False, sizes={})
+    for file in rescues_folder(state_dir, job).glob("*/*"):
+        with suppress(FileNotFoundError):
+            costs["disk_bytes"] += 0 if file.is_symlink() else file.stat().st_size
+            costs["memory_was_short"] |= file.name == _SHORT
+            if file.name == _RECEIVED:
+                costs["network_bytes"] += sum(map(int, file.read_text().split()))
+            elif file.name.startswith("tensors-"):
+                costs["sizes"][file.name] = file.stat().st_size
+    return costs
+
+
 def drop_rescues(state_dir: Path, job: str, older_than: timedelta = timedelta()) -> None:
     """Delete a job's rescues on this node, unless one was written to within `older_than`."""
     with suppress(OSError):
         times = [one.path.stat().st_mtime for one in RescueFolder.all_of(state_dir, job)]
         if not older_than or time.time() - max(times, default=0) > older_than.total_seconds():
-            shutil.rmtree(rescues_folder(state_dir, job), ignore_errors=True)
+            remove_rescues(state_dir, job)
+            drop_taken(state_dir, job)

@@ -1,22 +1,81 @@
-"""Copies the files of a rescue from agent to agent, encrypted with a key that `recover` has sent to both."""
+"""Copies the files of a rescue from agent to agent, encrypted with a key that `recover` has sent to both.
+
+The connection is the page link's. The cache's server can't serve: it sends files as they are, and a rescue's
+files are not encrypted.
+
+A file of tensors is a row of self-contained entries, then their offsets as JSON, then the length of that JSON
+in 8 bytes (same_step/rescue.py). The files of two donors have the same entries, but not the same bytes. So
+each donor sends a run of whole entries, and the receiver writes new offsets. No agent reads an entry.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import socket
+import struct
 import threading
 import time
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from datetime import timedelta
+from itertools import pairwise
+from typing import IO
 
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
 
 _FRAME_BYTES = 4 << 20
-_STREAMS = 8
+_STREAMS = 16
 _CHECK_INTERVAL = timedelta(seconds=5)
+_WHOLE, _BOUNDS, _RANGE = range(3)
+"""The requests, each with a file's name. An agent of revision 0 knows only the first."""
+_REVISION = 1
+_SPAN = struct.Struct("<QQ")
+_LENGTH_BYTES = 8
+
+Address = tuple[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class _Piece:
+    """The bytes from `begin` to `end` of a donor's file, which go to the offset `at` of the copy."""
+
+    donor: Address
+    begin: int
+    end: int
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class _CopyLayout:
+    pieces: list[_Piece]
+    trailer: bytes = b""
+
+    @property
+    def size(self) -> int:
+        return sum(one.end - one.begin for one in self.pieces) + len(self.trailer)
+
+
+def entry_bounds(file: IO[bytes]) -> list[int]:
+    """Return where each entry of a file of tensors begins, and where the last one ends. Return [] if the
+    file has another form: a job has written it.
+    """
+    with suppress(OSError, ValueError, RecursionError):
+        end = file.seek(-_LENGTH_BYTES, os.SEEK_END)
+        length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+        if length <= min(end, _FRAME_BYTES // 2):
+            file.seek(end - length)
+            offsets = json.loads(file.read(length))
+            if isinstance(offsets, list) and offsets[:1] == [0] and all(type(one) is int for one in offsets):
+                bounds = [*offsets, end - length]
+                return bounds if all(a < b for a, b in pairwise(bounds)) else []
+    return []
 
 
 def offer(folder: RescueFolder, key: bytes) -> int:
@@ -27,15 +86,10 @@ def offer(folder: RescueFolder, key: bytes) -> int:
     )
 
     def send(link: socket.socket) -> None:
-        connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE)
+        connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE, revision=_REVISION)
         acceptor.trust(link)
         with link:
-            if (name := bytes(connection.receive()[1]).decode()) in folder.names():
-                with (folder.path / name).open("rb") as file:
-                    connection.send(0, str(os.fstat(file.fileno()).st_size).encode())
-                    while data := file.read(_FRAME_BYTES):
-                        connection.send(0, data)
-                connection.send(0, b"")
+            _answer(connection, folder)
 
     def stop_with_folder() -> None:
         while folder.path.exists():
@@ -49,25 +103,114 @@ def offer(folder: RescueFolder, key: bytes) -> int:
     return port
 
 
-def fetch(folder: RescueFolder, key: bytes, sources: dict[str, tuple[str, int]]) -> None:
-    """Get those files that the folder lacks, each from its host and port.
+def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
+    """Send the file's size; then its bounds, or else its bytes and an empty frame."""
+    kind, request = connection.receive()
+    name = bytes(request[_SPAN.size if kind == _RANGE else 0 :]).decode()
+    if name not in folder.names():
+        return
+    with (folder.path / name).open("rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        connection.send(0, str(size).encode())
+        if kind == _BOUNDS:
+            connection.send(0, json.dumps(entry_bounds(file), separators=(",", ":")).encode())
+            return
+        at, end = _SPAN.unpack_from(request) if kind == _RANGE else (0, size)
+        file.seek(at)
+        buffer = memoryview(bytearray(min(end - at, _FRAME_BYTES)))
+        while count := file.readinto(buffer[: end - at]):
+            connection.send(0, buffer[:count])
+            at += count
+        connection.send(0, b"")
 
-    :raises OSError: one has not arrived whole.
-    """
 
-    def one(name: str) -> None:
-        host, port = sources[name]
-        with (
-            socket.create_connection((host, port), HANDSHAKE.total_seconds()) as link,
-            folder.writing(name) as file,
-        ):
-            connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE, dialled=True)
-            connection.send(0, name.encode())
-            if size := int(bytes(connection.receive()[1])):
-                folder.require_room(size)
-                os.posix_fallocate(file.fileno(), 0, size)  # fail now, not after minutes of copying
-            while data := connection.receive()[1]:
-                file.write(data)
+def divide(bounds: Mapping[Address, Sequence[int]]) -> _CopyLayout:
+    """Give each donor a run of entries of about the same size, given their equally many `entry_bounds`."""
+    first = next(iter(bounds.values()))
+    cuts = [bisect_left(first, first[-1] * share // len(bounds)) for share in range(len(bounds) + 1)]
+    pieces, offsets, at = [], [], 0
+    for (donor, own), (low, high) in zip(bounds.items(), pairwise(cuts), strict=True):
+        if low < high:
+            pieces.append(_Piece(donor, own[low], own[high], at))
+            offsets += [at + offset - own[low] for offset in own[low:high]]
+            at += own[high] - own[low]
+    listed = json.dumps(offsets).encode()
+    return _CopyLayout(pieces, listed + len(listed).to_bytes(_LENGTH_BYTES, "little"))
 
-    with ThreadPoolExecutor(_STREAMS) as streams:
-        list(streams.map(one, sources.keys() - set(folder.names())))
+
+class RescueFetch:
+    """Gets files from other nodes into a rescue's folder."""
+
+    def __init__(self, folder: RescueFolder, key: bytes) -> None:
+        self._folder, self._key = folder, key
+        self._received: list[int] = []
+
+    def fetch(self, sources: Mapping[str, Sequence[Address]], kept: StoredReplayPlan) -> None:
+        """Get those files that the folder lacks, each from its donors.
+
+        :raises OSError: a file has not arrived whole.
+        :raises NoRoomForRescueError: they fit neither into memory nor on the disk.
+        """
+        names = sorted(sources.keys() - set(self._folder.names()))
+        try:
+            with ExitStack() as files, ThreadPoolExecutor(_STREAMS) as streams:
+                layouts = list(streams.map(lambda name: self._lay_out(name, sources[name]), names))
+                in_memory = self._folder.choose_memory(sum(one.size for one in layouts), kept)
+                copies = []
+                for name, layout in zip(names, layouts, strict=True):
+                    file = files.enter_context(self._folder.writing(name, layout.size, in_memory=in_memory))
+                    _write_at(file, layout.trailer, layout.size - len(layout.trailer))
+                    copies += [streams.submit(self._copy, name, piece, file) for piece in layout.pieces]
+                for copy in copies:
+                    copy.result()
+        finally:
+            self._folder.note_received(sum(self._received))
+
+    @contextmanager
+    def _connect(self, donor: Address) -> Iterator[EncryptedConnection]:
+        with socket.create_connection(donor, HANDSHAKE.total_seconds()) as link:
+            yield EncryptedConnection(link, self._key, _FRAME_BYTES, HANDSHAKE, dialled=True)
+
+    def _receive(self, connection: EncryptedConnection) -> memoryview:
+        data = connection.receive()[1]
+        self._received.append(len(data))
+        return data
+
+    def _lay_out(self, name: str, donors: Sequence[Address]) -> _CopyLayout:
+        """Ask the donors about their files. Those that don't answer are left out, unless none does."""
+        sizes: dict[Address, int] = {}
+        bounds: dict[Address, list[int]] = {}
+        for donor in donors:
+            try:
+                with self._connect(donor) as connection:
+                    divisible = len(donors) > 1 and connection.peer_revision > 0
+                    connection.send(_BOUNDS if connection.peer_revision else _WHOLE, name.encode())
+                    sizes[donor] = int(bytes(self._receive(connection)))
+                    if divisible and (found := json.loads(bytes(self._receive(connection)))):
+                        bounds[donor] = found
+            except OSError:
+                if not sizes and donor == donors[-1]:
+                    raise
+        if len({len(one) for one in bounds.values()}) == 1:
+            return divide(bounds)
+        donor, size = next(iter(sizes.items()))
+        return _CopyLayout([_Piece(donor, 0, size, 0)])
+
+    def _copy(self, name: str, piece: _Piece, file: IO[bytes]) -> None:
+        at, end = piece.at, piece.at + piece.end - piece.begin
+        with self._connect(piece.donor) as connection:
+            if connection.peer_revision:
+                connection.send(_RANGE, _SPAN.pack(piece.begin, piece.end) + name.encode())
+            else:
+                connection.send(_WHOLE, name.encode())
+            self._receive(connection)
+            while (data := self._receive(connection)) and at + len(data) <= end:
+                _write_at(file, data, at)
+                at += len(data)
+        if data or at != end:
+            raise OSError(f"{name} has changed its size on {piece.donor[0]}")
+
+
+def _write_at(file: IO[bytes], data: bytes | memoryview, at: int) -> None:
+    if os.pwrite(file.fileno(), data, at) != len(data):
+        raise OSError("a file of the rescue was written only in part")

@@ -486,7 +486,8 @@ class AutoRecovery:
         parts.append(f"down for {least}{outage:.1f} s")
         if replay := report.get("same_step"):
             lost = replay["steps_lost"]
-            parts.append(f"a rollback: {replay['reason']}" if lost is None else f"{lost} steps lost")
+            counts = f"{lost} steps lost, {replay['computed_steps']} computed again"
+            parts.append(f"a rollback: {replay['reason']}" if lost is None else counts)
         parts.append(f"{redone_text(redone, steps)} of work to redo")
         supervisor.lost = ()
         supervisor.log(

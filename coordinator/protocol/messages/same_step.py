@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
 from typing import Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
@@ -80,6 +81,17 @@ class RescueQuestion(JobQuestion):
     """The trees that run here."""
 
 
+class RankPart(TypedDict):
+    """What a plan says about one rank."""
+
+    group: int
+    is_donor: bool
+    sources: list[int]
+    """The group that supplies each parameter; empty if its own group supplies all."""
+    token: NotRequired[int]
+    """That of its version, in a plan from the mirror."""
+
+
 class StoredReplayPlan(TypedDict):
     number: int
     snapshot: str
@@ -87,6 +99,10 @@ class StoredReplayPlan(TypedDict):
     plan: ReplayPlan
     newest_step: int
     """The last step that any survivor had finished."""
+    restore_bytes: NotRequired[int]
+    """The memory that the restore needs on a node, and that the rescue must leave free."""
+    parts: NotRequired[dict[str, RankPart]]
+    """By rank, in an excerpt for one node. The lists of `plan` are then empty."""
 
 
 class StoredRescue(StoredReplayPlan):
@@ -99,6 +115,10 @@ class RescueAnswer(TypedDict):
     problems: list[str]
     kept: list[StoredRescue]
     """The earlier rescues that this node has files of."""
+    excerpts: NotRequired[list[StoredRescue]]
+    """Those of them of whose plan it has only an excerpt. An agent that leaves this out needs whole plans."""
+    versions: NotRequired[list[tuple[int, int, int]]]
+    """The rank, step and token of each whole slot of the job's mirror on this node."""
 
 
 class SaveQuestion(JobQuestion):
@@ -124,6 +144,8 @@ class FetchQuestion(OfferQuestion):
     kept: StoredReplayPlan
     sources: dict[str, tuple[str, int]]
     """The host and port that offer each file."""
+    other_sources: NotRequired[dict[str, list[tuple[str, int]]]]
+    """Further donors of the same tensors. Each then sends a share of the parameters."""
 
 
 class ReplayQuestion(TreeQuestion):
@@ -133,6 +155,41 @@ class ReplayQuestion(TreeQuestion):
 class ReplayOutcomeAnswer(TypedDict):
     report: dict[str, Any] | None
     """That of the last replay which a standby of this node has led; None while it is under way."""
+    traffic: NotRequired[dict[str, Any]]
+    """The fields of the report that 56b7c01c would refuse."""
+
+
+class DropAnswer(TypedDict, total=False):
+    """What the job's rescues have cost on one node. Older agents leave it out."""
+
+    network_bytes: int
+    """Received from other nodes."""
+    disk_bytes: int
+    memory_was_short: bool
+    sizes: dict[str, int]
+    """Those of its files of tensors."""
+
+
+def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPart]:
+    """Return what a plan or an excerpt says about these ranks. Those that it does not know are left out."""
+    if "parts" in kept:
+        return {rank: kept["parts"][str(rank)] for rank in ranks if str(rank) in kept["parts"]}
+    plan, parts = kept["plan"], {}
+    for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
+        group = plan["groups"][rank]
+        at = bisect_left(plan["donors"], rank)
+        is_donor = plan["donors"][at : at + 1] == [rank]
+        parts[rank] = RankPart(group=group, is_donor=is_donor, sources=plan["sources"].get(str(group), []))
+        if plan.get("mirrored"):
+            parts[rank]["token"] = plan["tokens"][rank]
+    return parts
+
+
+def excerpt_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan:
+    """Return a plan with only some ranks. Whole plans for all nodes would grow with the ranks' square."""
+    plan = kept["plan"].copy()
+    plan.update({"groups": [], "donors": [], "sources": {}, "tokens": []})
+    return {**kept, "plan": plan, "parts": {str(rank): one for rank, one in parts_of(kept, ranks).items()}}
 
 
 STATUS = Topic[HookQuestion, HookAnswer]("same-step")
@@ -142,4 +199,4 @@ OFFER = Topic[OfferQuestion, OfferAnswer]("same-step-offer")
 FETCH = Topic[FetchQuestion, NoAnswer]("same-step-fetch")
 REPLAY = Topic[ReplayQuestion, NoAnswer]("same-step-replay")
 OUTCOME = Topic[JobQuestion, ReplayOutcomeAnswer]("same-step-outcome")
-DROP = Topic[JobQuestion, NoAnswer]("same-step-drop")
+DROP = Topic[JobQuestion, DropAnswer]("same-step-drop")

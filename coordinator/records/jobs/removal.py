@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.records.directory import BusyError, job_lock
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
 from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.rollback_marks import rescues_folder
+from cw_snapshot.coordinator.records.jobs.rescues import remove_rescues
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.errors import CwError, ExitCode
@@ -81,7 +81,7 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
         # A restored job writes to the log of its first start, which may be in another store's folder.
         if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
             raise JobNotEndedError(job=job)
-        shutil.rmtree(rescues_folder(state_dir, job), ignore_errors=True)
+        remove_rescues(state_dir, job)
         for store, record in records:
             _clear(store, record, uid)
     return True

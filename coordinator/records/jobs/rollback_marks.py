@@ -11,7 +11,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_name, tree_store
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import pid_of, process_key
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -44,16 +44,16 @@ def has_left(record: JobRecord) -> bool:
     return Path(record.status).with_name(_LEFT).exists()
 
 
-def rescues_folder(state_dir: Path, job: str) -> Path:
-    """Return where a node keeps what same-step recoveries have rescued of a job."""
-    return state_dir / "same-step" / check_name("job id", job)
+def save_replay_outcome(
+    state_dir: Path, job: str, report: Mapping[str, Any] | None, traffic: Mapping[str, Any] | None = None
+) -> None:
+    """Keep the report of a replay that this process has led, for `recover`; None while it leads it.
 
-
-def save_replay_outcome(state_dir: Path, job: str, report: Mapping[str, Any] | None) -> None:
-    """Keep the report of a replay that this process has led, for `recover`; None while it leads it."""
+    :param traffic: the report's fields that a `recover` of 56b7c01c would refuse.
+    """
     leader = process_key(os.getpid(), procfs.read_stat(os.getpid()).starttime)
     folder = make_private_dir(tree_store(state_dir, 0).folder(job))
-    write_json(folder / _REPLAY, {"leader": leader, "report": report}, durable=False)
+    write_json(folder / _REPLAY, {"leader": leader, "report": report, "traffic": traffic}, durable=False)
 
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
@@ -68,6 +68,11 @@ def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
         }
     report: dict[str, Any] | None = saved["report"]
     return report
+
+
+def replay_traffic(state_dir: Path, job: str) -> dict[str, Any]:
+    """Return the `traffic` that :func:`save_replay_outcome` has kept."""
+    return (read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or {}).get("traffic") or {}
 
 
 def has_stayed(record: JobRecord) -> bool:

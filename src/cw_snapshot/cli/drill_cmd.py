@@ -102,7 +102,7 @@ def drill_command(
         if replay := done.same_step:
             click.echo(
                 f"  after a simulated node death the job skipped {replay['skipped_steps']} steps, "
-                "and went on as before"
+                f"computed {replay['computed_steps']} again, and went on as before"
             )
             if compared := replay["compared_tensors"]:
                 click.echo(f"  {compared} tensors equal those of an undisturbed copy")

@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports,
 from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
 from cw_snapshot.cli.base.parameters import plan_option, renamed_option
 from cw_snapshot.cli.base.progress import TerminalProgress
-from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
@@ -171,10 +171,18 @@ def _print_lost_work(report: RecoverReport) -> None:
     if (replay := report.same_step) and replay.steps_lost is None:
         click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
     elif replay:
-        click.echo(f"  {replay.steps_lost} steps lost: the job goes on after step {replay.step}")
+        lost = f"{replay.steps_lost} steps lost, {replay.computed_steps} computed again"
+        click.echo(f"  {lost}: the job goes on after step {replay.step}")
         click.echo(f"  {replay.skipped_steps} steps since the snapshot did not have to be computed again")
         if replay.reason:
             click.echo(printable(f"  {replay.reason}"))
+        if replay.lost_state_bytes is not None:
+            sizes = replay.lost_state_bytes, replay.network_bytes or 0, replay.disk_bytes or 0
+            line = "  {} of state were lost; the rescue sent {} over the network, and wrote {} to disks"
+            click.echo(line.format(*map(size_text, sizes)))
+    if replay and replay.short_of_memory:
+        nodes = ", ".join(replay.short_of_memory)
+        click.echo(printable(f"  the rescue went to the state directory, for lack of memory on {nodes}"))
     again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
     click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
 

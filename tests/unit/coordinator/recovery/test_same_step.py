@@ -17,9 +17,9 @@ from cw_snapshot.coordinator.node.same_step.files import NoRoomForRescueError, R
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.removal import remove
+from cw_snapshot.coordinator.records.jobs.rescues import rescues_folder
 from cw_snapshot.coordinator.records.jobs.rollback_marks import (
     replay_outcome,
-    rescues_folder,
     save_replay_outcome,
 )
 from cw_snapshot.coordinator.recovery import same_step

@@ -1,0 +1,52 @@
+"""Where a node keeps what same-step recoveries have rescued of a job: in the state directory, and in memory.
+
+A rescue's folder in the state directory has a symbolic link for each of its files that is in memory. Its
+folder in memory has a link back, so that it can be freed whoever has deleted the first folder.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.records.jobs.local import check_name
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
+
+_PREFIX = "rescue."
+_OWNER = "owner"
+
+
+def rescues_folder(state_dir: Path, job: str) -> Path:
+    """Return the folder of a job's rescues in the state directory."""
+    return state_dir / "same-step" / check_name("job id", job)
+
+
+def make_memory_folder(rescue: Path) -> Path:
+    """Return the folder in memory that belongs to a rescue's folder, which must exist.
+
+    :raises UnsafeTmpfsError: other users could replace it.
+    """
+    name = hashlib.sha256(bytes(rescue.absolute())).hexdigest()[:32]  # the nodes of a lab share /dev/shm
+    folder = private_base_folder() / f"{_PREFIX}{name}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with suppress(FileExistsError):
+        (folder / _OWNER).symlink_to(rescue.absolute())
+    return folder
+
+
+def remove_rescues(state_dir: Path, job: str) -> None:
+    """Delete a job's rescues on this node."""
+    if (folder := rescues_folder(state_dir, job)).exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        free_orphaned_memory()
+
+
+def free_orphaned_memory() -> None:
+    """Delete the folders in memory whose rescues have been deleted."""
+    with suppress(CwError, OSError):
+        for folder in private_base_folder().glob(f"{_PREFIX}*"):
+            if (folder / _OWNER).is_symlink() and not (folder / _OWNER).exists():
+                shutil.rmtree(folder, ignore_errors=True)
