@@ -157,7 +157,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     ) -> Any:
         """Follow a random operator or a collective. Their results are not the same on all replicas."""
         log, name = self._log, _traits(call.operator)[0]
-        if any(not marks.role_of(one) and _is_old(one, log.step) for one in written):
+        if any(is_running_value(one, log.step) for one in written):
             log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
         if kind == "random":
             result = self._drawn(name, call, inputs, written)
@@ -232,7 +232,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
         """Tell whether a tensor that is about to be written is rescued. A moving average becomes so here."""
         log, storage, role = self._log, marks.storage_of(tensor), marks.role_of(tensor)
-        if not role and _is_old(tensor, log.step):
+        if is_running_value(tensor, log.step):
             if not _only_weights(inputs):
                 log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
                 return False
@@ -353,8 +353,10 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
     return str(operator), "random" if torch.Tag.nondeterministic_seeded in operator.tags else "", writes
 
 
-def _is_old(tensor: Any, step: int) -> bool:
-    """Tell whether a tensor has been tainted since before the last step."""
+def is_running_value(tensor: Any, step: int) -> bool:
+    """Tell whether a tensor that is not the training's has been tainted since before the last step."""
+    if tensor is None or marks.role_of(tensor):
+        return False
     return bool(getattr(marks.storage_of(tensor), "cw_step", step) < step - 1)
 
 

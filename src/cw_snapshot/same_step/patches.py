@@ -13,6 +13,7 @@ from typing import Any, Callable
 
 import torch
 
+from .glue import is_running_value
 from .hook import STEP, RankHook
 from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD
@@ -120,6 +121,9 @@ class _Patches:
             ):
                 return self._run(FORWARD, plain, args, kwargs, [model])
             if "_orig_mod" in model._modules:  # under a dispatch mode it would not be compiled
+                return self._run(FORWARD, plain, args, kwargs, [model])
+            if any(is_running_value(one, self.hook.log.step) for one in model._buffers.values()):
+                # A loss with a memory of activations. As a model, it has its buffers in the journal.
                 return self._run(FORWARD, plain, args, kwargs, [model])
             return plain(*args, **kwargs)
 
