@@ -1,8 +1,9 @@
 """What the hook knows of particular libraries. It imports none of them.
 
-`fully_shard` over all ranks and `ZeroRedundancyOptimizer` are banned in the first step unless the job has the
-mirror, since their state has no replica. `FullyShardedDataParallel`, DeepSpeed, and a DDP communication hook
-with its own state are always banned, since the hook can't rescue that state.
+`fully_shard` over all ranks, `ZeroRedundancyOptimizer` and DeepSpeed's ZeRO in stages 1 and 2 are banned in
+the first step unless the job has the mirror, since their state has no replica. `FullyShardedDataParallel`,
+the rest of DeepSpeed, and a DDP communication hook with its own state are always banned, since the hook can't
+rescue that state.
 """
 
 from __future__ import annotations
@@ -17,8 +18,17 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from .state.training_state import TrainingState
+from .step_log import StepLog
 
 _NO_REPLICA = "so the part on a dead node has no replica; start the job with `--mirror`"
+_DEEPSPEED_OPTIONS = {
+    "zero_cpu_offload": "offloading",
+    "zero_optimization_partition_weights": "ZeRO stage 3",
+    "random_ltd_enabled": "random-LTD",
+    "curriculum_enabled_legacy": "curriculum learning",
+    "is_deepcompile_enabled": "DeepCompile",
+}
+"""The engine's methods that tell of options with state which a replay would lack."""
 
 
 def _classes(value: Any) -> dict[str, type]:
@@ -31,10 +41,15 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     if not mirrored and any("ZeroRedundancyOptimizer" in _classes(one) for one in state.optimizers):
         return f"ZeroRedundancyOptimizer shards the optimizer's state over all ranks, {_NO_REPLICA}"
     for module in state.modules:
-        if name := next(
-            (n for n in ("FullyShardedDataParallel", "DeepSpeedEngine") if n in _classes(module)), ""
+        if "FullyShardedDataParallel" in _classes(module):
+            return (
+                "FullyShardedDataParallel keeps weights where the hook can't rescue them; "
+                "DDP and `fully_shard` work"
+            )
+        if "DeepSpeedEngine" in _classes(module) and (
+            why := why_engine_unsupported(module, mirrored=mirrored)
         ):
-            return f"{name} keeps weights where the hook can't rescue them; DDP and `fully_shard` work"
+            return why
         if any(
             one is not None and not isinstance(one, torch.distributed.ProcessGroup)
             for _, one in _hooks(module)
@@ -49,6 +64,36 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
                         "or give `fully_shard` a mesh of two dimensions (HSDP)"
                     )
     return ""
+
+
+def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
+    """Return why no death of a job with this engine of DeepSpeed could be survived, or ""."""
+    kind, optimizer = type(engine), type(engine.optimizer).__name__
+    causes = [
+        name for asks, name in _DEEPSPEED_OPTIONS.items() if hasattr(kind, asks) and getattr(engine, asks)()
+    ]
+    if kind.__name__ != "DeepSpeedEngine" or not hasattr(kind, "cw_adapted"):
+        causes.append(kind.__name__)
+    if optimizer != "DeepSpeedZeroOptimizer":
+        causes.append(optimizer if engine.zero_optimization() else "ZeRO stage 0")
+    if causes:
+        return (
+            f"DeepSpeed with {causes[0]} keeps state where the hook can't rescue it; "
+            "ZeRO stages 1 and 2 work with `--mirror`"
+        )
+    return "" if mirrored else f"DeepSpeed's ZeRO shards the optimizer's state over all ranks, {_NO_REPLICA}"
+
+
+def prepare_step(optimizer: Any, log: StepLog) -> None:
+    """Call this before the gate of each step, also of a skipped one."""
+    if "ZeroRedundancyOptimizer" not in _classes(optimizer):
+        return
+    if optimizer._overlap_with_ddp:
+        log.forbid("ZeroRedundancyOptimizer with `overlap_with_ddp` updates the weights in the backward pass")
+        return
+    log.unusable = "ZeroRedundancyOptimizer updates the weights together with the other ranks"
+    # Its step begins with this too, but a replay skips that step.
+    optimizer._sync_param_groups(optimizer.param_groups, optimizer.optim.param_groups)
 
 
 def is_plain_optimizer(optimizer: Any) -> bool:

@@ -14,6 +14,8 @@ from typing import Any, Callable
 import torch
 
 from .glue import is_running_value
+from .deepspeed_zero import DeepSpeedPatches
+from .frameworks import prepare_step
 from .hook import STEP, RankHook
 from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD
@@ -39,6 +41,7 @@ class _Patches:
         """The kind of the region that runs."""
         self._wrappers: set[types.CodeType] = set()
         self._libraries = LibraryPatches(self.as_save, self.as_generate)
+        self._deepspeed = DeepSpeedPatches(self)
 
     @property
     def in_glue(self) -> bool:
@@ -91,6 +94,8 @@ class _Patches:
             if self.journals or _is_distributed():  # other processes' models would be kept alive for nothing
                 for model in models:
                     hook.meet(model)
+                with hook.log.guard:
+                    self._deepspeed.install()
             hook.check_length()
             if hook.ban or not self.journals:
                 return plain(*args, **kwargs)
@@ -174,6 +179,8 @@ class _Patches:
             hook.log.forbid(f"{STEP} is called inside {self.running}")
         if not self.in_glue:
             return call()
+        with hook.log.guard:
+            prepare_step(optimizer, hook.log)
         closure = kwargs.get("closure", args[0] if args else None)
         if callable(closure) and not hook.ban:
             others = {name: one for name, one in kwargs.items() if name != "closure"}

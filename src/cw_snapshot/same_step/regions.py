@@ -24,6 +24,8 @@ from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
 
 FORWARD, COMPILED, CLIPPING = "forward", "a compiled function", "clipping"
+SHARDED_UPDATE = "the update of sharded weights"
+"""The only region that may change the weights and the optimizer's state."""
 _DDP = torch.nn.parallel.DistributedDataParallel
 _MOST_TRACES = 8
 """A traced region is slow."""
@@ -146,7 +148,7 @@ class RegionRunner:
             self._note_use_of_gradients(kind, inputs)
             users_code, versions = kind != CLIPPING, _versions(inputs)
             generators = results.random_states() if users_code else None
-            weights = state.weight_versions() if users_code else None
+            weights = state.weight_versions() if users_code and kind != SHARDED_UPDATE else None
             before = self.watch.read(users_code=users_code)
             if kind in self._sought and self.may_trace:
                 why, what = self._sought.pop(kind)
@@ -154,7 +156,7 @@ class RegionRunner:
                 call = functools.partial(self._traced, call, why, search)
             self.repeated_calls, self._running = [], (key, before)
             self._note_kind_of_call(kind)
-            self._kept.begin_region(inputs, backward=kind == "backward")
+            self._kept.begin_region(inputs, optimizer=kind == SHARDED_UPDATE, backward=kind == "backward")
         try:
             result = call()
         except results.SkippedGraphError as error:

@@ -1,0 +1,167 @@
+"""Follows DeepSpeed's ZeRO in stages 1 and 2, for a job with the mirror. It does not import DeepSpeed.
+
+    the engine's `backward`           a region, with its reduction of the gradients
+    the ZeRO optimizer's `step`       a region whose result is that optimizer's and its loss scaler's scalars
+    the rest of the engine's `step`   glue, so its counters and its scheduler advance by themselves
+
+The gate follows the update, since the record must have the norm and the overflow that the update finds. So a
+rank at the gate is no donor. The master weights are the inner optimizer's parameters, and so are mirrored.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from typing import Any, Callable, Protocol
+
+import torch
+
+from .hook import STEP, RankHook
+from .plan import UNWATCHED_STEPS
+from .regions import SHARDED_UPDATE
+from .state import marks
+from .state.watch import SCALARS
+
+_CHECK_EVERY = 64
+_MOST_DEPTH = 5
+_NORM = "_global_grad_norm"
+
+
+class RegionPatches(Protocol):
+    """What this module uses of the patches of torch."""
+
+    hook: RankHook
+    journals: bool
+
+    @property
+    def in_glue(self) -> bool: ...
+
+    def region(self, kind: str) -> AbstractContextManager[None]: ...
+
+    def as_region(self, kind: str, plain: Callable[..., Any]) -> Any: ...
+
+
+class DeepSpeedPatches:
+    def __init__(self, patches: RegionPatches) -> None:
+        self._patches = patches
+        self._hook = patches.hook
+        self._is_installed = False
+        self._other_state: dict[int, dict[str, Any]] = {}
+        """What each ZeRO optimizer had at its last check, by its id."""
+
+    def install(self) -> None:
+        """Patch DeepSpeed's classes, if the script has imported them."""
+        if self._is_installed or "deepspeed.runtime.engine" not in sys.modules:
+            return
+        self._is_installed = True
+        engine = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
+        optimizer = sys.modules["deepspeed.runtime.zero.stage_1_and_2"].DeepSpeedZeroOptimizer
+        fragment = sys.modules["deepspeed.utils.tensor_fragment"].tensor_fragment
+        engine.backward = self._as_backward(engine.backward)
+        optimizer.step = self._as_step(optimizer.step)
+        if hasattr(fragment, "get_lp_grad_fragment"):
+            fragment.get_lp_grad_fragment = self._as_gradient_reader(fragment.get_lp_grad_fragment)
+        engine.cw_adapted = True
+
+    @property
+    def _follows(self) -> bool:
+        return self._patches.in_glue and not self._hook.ban and torch.distributed.get_world_size() > 1
+
+    def _as_backward(self, plain: Callable[..., Any]) -> Any:
+        region = self._patches.as_region("backward", plain)
+
+        @functools.wraps(plain)
+        def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._follows:  # the script may have called the model without the engine
+                self._hook.meet(engine)
+            result = region(engine, *args, **kwargs)
+            if self._follows:
+                with self._hook.log.guard:
+                    for gradient in marks.tensors_in(getattr(engine.optimizer, "averaged_gradients", ())):
+                        marks.mark(gradient, marks.TAINTED, "gradient")
+            return result
+
+        return patched
+
+    def _as_gradient_reader(self, plain: Callable[..., Any]) -> Any:
+        @functools.wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if self._follows:  # a skipped backward pass leaves nothing there, not even hollow tensors
+                self._hook.log.cannot_skip("the script reads a gradient from DeepSpeed's partitions")
+            return plain(*args, **kwargs)
+
+        return patched
+
+    def _as_step(self, plain: Callable[..., Any]) -> Any:
+        @functools.wraps(plain)
+        def patched(zero: Any, *args: Any, **kwargs: Any) -> None:
+            update = functools.partial(plain, zero, *args, **kwargs)
+            if self._follows:
+                self._step(zero, update)
+            else:
+                update()
+
+        return patched
+
+    def _step(self, zero: Any, update: Callable[[], Any]) -> None:
+        hook = self._hook
+        log = hook.log
+
+        def update_and_report() -> list[dict[str, Any]]:
+            update()
+            return [_scalars(zero), _scalars(zero.loss_scaler)]
+
+        hook.meet_optimizer(zero.optimizer)
+        with self._patches.region(STEP):
+            with hook.update:  # a rescue that has found the weights usable keeps this lock
+                log.unusable = "DeepSpeed updates the weights together with the other ranks"
+            hook.state.await_copy()
+            if self._patches.journals:
+                scalars = hook.regions.run(SHARDED_UPDATE, update_and_report, ())
+                for owner, values in zip((zero, zero.loss_scaler), scalars) if log.skipping else ():
+                    vars(owner).update(values)
+            else:
+                update()
+            if not log.skipping and (
+                UNWATCHED_STEPS - 1 <= log.step <= 2 * UNWATCHED_STEPS or log.step % _CHECK_EVERY == 0
+            ):
+                with log.guard:
+                    self._check_other_state(zero)
+            with hook.stepping(zero.optimizer, lambda: None):
+                pass
+
+    def _check_other_state(self, zero: Any) -> None:
+        """Ban the job unless the optimizer's containers and parts end each step as they ended the others.
+
+        A replay leaves them as they are. Other versions and options of DeepSpeed may count in them.
+        """
+        journaled = {*_scalars(zero), "loss_scaler", "timers"}
+        parts = ((name, one) for name, one in vars(zero).items() if name not in journaled)
+        now = {name: list(_plain_leaves(one, {id(zero)}, _MOST_DEPTH)) for name, one in parts}
+        before = self._other_state.setdefault(id(zero), now)
+        if name := next((name for name, leaves in now.items() if before.get(name) != leaves), ""):
+            self._hook.log.forbid(
+                f"{type(zero).__name__}.{name} changes from step to step, and is not mirrored", at_line=False
+            )
+
+
+def _scalars(owner: Any) -> dict[str, Any]:
+    return {name: one for name, one in vars(owner).items() if type(one) in SCALARS or name == _NORM}
+
+
+def _plain_leaves(value: Any, seen: set[int], depth: int) -> Iterator[str]:
+    """Yield the scalars in containers and in DeepSpeed's own objects, and the class of anything else."""
+    if type(value) in SCALARS:
+        yield repr(value)
+        return
+    yield type(value).__name__
+    if not depth or id(value) in seen or isinstance(value, (torch.nn.Module, torch.optim.Optimizer)):
+        return
+    seen.add(id(value))
+    if type(value).__module__.startswith("deepspeed.") and not isinstance(value, (dict, list)):
+        value = getattr(value, "__dict__", ())
+    if isinstance(value, (dict, list, tuple, set)):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _plain_leaves(item, seen, depth - 1)
