@@ -114,6 +114,8 @@ class Cluster:
     identity: TlsIdentity
     witnesses: Mapping[str, str] = field(default_factory=dict)
     """Name and HOST:PORT of the nodes that are the witnesses of new leases."""
+    zones: Mapping[str, str] = field(default_factory=dict)
+    """The zone or rack of the nodes for which the cluster file names one."""
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
@@ -124,7 +126,7 @@ class Cluster:
         file = ClusterFile.load(path)
         witnesses = list(file.nodes)[:_WITNESSES] if file.witnesses is None else file.witnesses
         identity = TlsIdentity(file.authority, file.certificate, file.key)
-        return cls(file.nodes, identity, {node: file.nodes[node] for node in witnesses})
+        return cls(file.nodes, identity, {node: file.nodes[node] for node in witnesses}, file.zones)
 
     def only(self, nodes: Iterable[str]) -> Cluster:
         """Return the cluster with only these nodes. Unknown names are ignored."""

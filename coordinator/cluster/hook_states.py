@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.cluster.mirror_states import MirrorState, mirror_state
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     STATUS,
     FingerprintsWanted,
@@ -37,6 +38,7 @@ class Readiness:
     """How many steps it would skip and not compute. None unless it is ready and its hooks tell that."""
     steps_since_take: int | None = None
     """None also before the first take."""
+    mirror: MirrorState | None = None
 
 
 def hook_states(
@@ -69,14 +71,19 @@ class _NotReadyError(Exception):
 
 
 def readiness(job: ClusterJob, cluster: Cluster) -> Readiness:
-    """Plan for the death of each node beforehand, from the running ranks' fingerprints."""
+    """Plan for the death of each node beforehand, from the running ranks' fingerprints and the mirror."""
+    mirror = mirror_state(job, cluster)
+    return replace(_readiness(job, cluster, mirror), mirror=mirror)
+
+
+def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) -> Readiness:
     try:
         states = _unobstructed_states(job, cluster)
         # Hooks of older releases have neither fingerprints nor the length of their journals to give.
         is_known = all("journal_from" in state for state in states)
         if is_known:
             _check_each_tree(job, states)
-            _check_replicas(job, cluster, min(state["step"] for state in states))
+            _check_state_survives(job, cluster, states, mirror)
     except _NotReadyError as error:
         return Readiness(str(error))
     for finding in job.start_findings:
@@ -105,9 +112,7 @@ def _unobstructed_states(
 
 
 def _check_each_tree(job: ClusterJob, states: Sequence[HookAnswer]) -> None:
-    """Check what each tree knows by itself. A replay must end with a skipped step, so a death right after a
-    stop is a rollback.
-    """
+    """Check what each tree knows by itself."""
     for node, state in zip(job.nodes, states, strict=True):
         if {"skipping", "proving"}.intersection(state.get("phases", ())):
             raise _NotReadyError(node, "its last replay is not proven yet")
@@ -115,20 +120,25 @@ def _check_each_tree(job: ClusterJob, states: Sequence[HookAnswer]) -> None:
             raise _NotReadyError(node, doubt)
         if state["step"] <= UNWATCHED_STEPS:
             raise _NotReadyError(node, f"its first {UNWATCHED_STEPS} steps can't be skipped")
-        if state["last_stop"] >= state["step"]:
+
+
+def _check_state_survives(
+    job: ClusterJob, cluster: Cluster, states: Sequence[HookAnswer], mirror: MirrorState | None
+) -> None:
+    """Check that each rank's journal and state are on another node: in the mirror, or else as a replica."""
+    for node, state in zip(job.nodes, states, strict=True):
+        # A replay must end with a skipped step. Under a mirror, each rank checks that for its version.
+        if state["last_stop"] >= state["step"] and not (mirror and not mirror.problem):
             raise _NotReadyError(node, f"its last step can't be skipped: {state['why_last_stop']}")
-
-
-def _check_replicas(job: ClusterJob, cluster: Cluster, step: int) -> None:
-    states = _unobstructed_states(job, cluster, {"step": step, "whole": False})
-    ranks = _live_ranks(job, states)
+    step = min(state["step"] for state in states)
+    ranks = _live_ranks(job, _unobstructed_states(job, cluster, {"step": step, "whole": False}))
     if alone := unmirrored_rank(ranks):
         why = (
             f"the only copy of the journal of rank {alone.rank} is on that rank's own node, which has most "
             "of the ranks"
         )
         raise _NotReadyError(alone.node, why)
-    if all_groups_span_nodes(ranks):
+    if (mirror and not mirror.problem) or all_groups_span_nodes(ranks):
         return
     states = _unobstructed_states(job, cluster, {"step": step, "whole": True})
     groups = {group: found for state in states for group, found in state.get("fingerprints", {}).items()}
@@ -139,9 +149,8 @@ def _check_replicas(job: ClusterJob, cluster: Cluster, step: int) -> None:
         rank, position = lacking
         names = groups[rank.group]["names"]
         name = names[position] if position < len(names) else f"tensor {position}"
-        raise _NotReadyError(
-            rank.node, f"no other node has a replica of the state of {name} on rank {rank.rank}"
-        )
+        why = f"no other node has a replica of the state of {name} on rank {rank.rank}"
+        raise _NotReadyError(rank.node, f"{why}, and the mirror is off: {mirror.problem}" if mirror else why)
 
 
 def _live_ranks(job: ClusterJob, states: Sequence[HookAnswer]) -> list[LiveRank]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import leases, start_checks
+from cw_snapshot.coordinator.cluster import leases, mirrors, start_checks
 from cw_snapshot.coordinator.cluster.agents import (
     CALL_TIMEOUT,
     AgentClient,
@@ -27,6 +27,8 @@ from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
+from cw_snapshot.coordinator.node.same_step.injection import zone_variables
+from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import running_findings
@@ -461,6 +463,14 @@ def start(
                 labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
             )
+            try:
+                mirrors.set_up(record, cluster)
+            except CwError:
+                mirrors.close(record, nodes, cluster, for_good=False)
+                if request.needs_mirror:
+                    raise
+                request = replace(request, labels=with_mirror(request.labels, 0))
+                record = replace(record, labels=with_mirror(record.labels, 0))
             if request.user:
                 with callers_limits():
                     request = replace(request, inherited=inherited.of_process(os.getpid()))
@@ -469,6 +479,8 @@ def start(
                 node: _start_request(request, record, tree, master, chosen[node][0], environment)
                 for tree, node in enumerate(nodes)
             }
+            for node, one in wanted.items():
+                one.environment.update(zone_variables(record.labels, cluster.zones.get(node, "")))
             record = replace(record, start_findings=start_checks.findings(request, clients, wanted))
             living = [*awake.nodes, *nodes]
             if request.lease:

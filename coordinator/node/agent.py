@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_witness import witness_of
+from cw_snapshot.coordinator.node.mirror.folders import memory_folder
 from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.node.quotas.calls import CallLimiter
@@ -173,6 +174,10 @@ class Agent:
             from cw_snapshot.coordinator.node.probing.answers import resume_always_on
 
             resume_always_on(self._settings)
+        if memory_folder(self._settings.state_dir):
+            from cw_snapshot.coordinator.node.mirror.answers import keep_tending
+
+            keep_tending(self._settings.state_dir)
         host, _, port = address.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._exempt_agent_port()

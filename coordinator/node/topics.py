@@ -7,7 +7,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, prune, same_step, topics
+from cw_snapshot.coordinator.protocol.messages import (
+    checkup,
+    containers,
+    mirror,
+    probes,
+    prune,
+    same_step,
+    topics,
+)
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
@@ -85,6 +93,11 @@ ROUTES: dict[str, TopicRoute] = {
     probes.PROBE_READ: TopicRoute("node.probing.answers:read_run"),
     probes.PROBE_START: TopicRoute("node.probing.answers:start_run"),
     probes.PROBE_STOP: TopicRoute("node.probing.answers:stop_run"),
+    # The mirror
+    mirror.OPEN_MIRROR: TopicRoute("node.mirror.answers:open_mirror"),
+    mirror.SET_HOLDER: TopicRoute("node.mirror.answers:set_holder"),
+    mirror.MIRROR_STATE: TopicRoute("node.mirror.states:answer", for_users=True, needs_caller=True),
+    mirror.CLOSE_MIRROR: TopicRoute("node.mirror.answers:close_mirror"),
     # Same-step recovery
     same_step.STATUS: TopicRoute("node.same_step.answers:status", for_users=True, needs_caller=True),
     same_step.RESCUE: TopicRoute("node.same_step.answers:rescue"),

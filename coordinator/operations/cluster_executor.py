@@ -14,7 +14,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
-from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.agents import (
     AgentClient,
     Cluster,
@@ -356,8 +356,15 @@ class ClusterExecutor(Executor):
             raise failures.take_error(done) from done.raised
         failures.raise_if_harmed(done, snapshot)
 
+    def set_up_mirror(self, job: str) -> list[str]:
+        with suppress(CwError, OSError):  # without a record, no mirror is known
+            return mirrors.try_to_set_up(self.job(job), self.cluster)
+        return []
+
     def mark_stopped(self, job: str) -> list[str]:
         jobs = self.store.cluster
+        with suppress(CwError):
+            mirrors.close(self.job(job), self.nodes, self.cluster, for_good=True)
         with suppress(HoldLostError):  # the snapshot is durable all the same
             if jobs.mark_stop_requested(self.job(job)).stop_asked or not jobs.shared:
                 return []

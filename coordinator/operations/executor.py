@@ -305,6 +305,10 @@ class Executor(ABC):
         :param snapshot: the id of the snapshot if it was committed; otherwise empty.
         """
 
+    def set_up_mirror(self, job: str) -> list[str]:
+        """Set up the mirror of a running job, if it has one. Return a note if that failed."""
+        return []
+
     def mark_stopped(self, job: str) -> list[str]:
         """Record, after `take --stop`, that no recovery may bring the job back. Return a note if that
         failed.

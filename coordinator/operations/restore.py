@@ -91,6 +91,8 @@ def restore(
                 _fill_report(placed, done, report)
                 executor.raise_restore_failure(commit.job, done, placed)
                 _keep_start_findings(request, executor, report)
+            if not plan_only:
+                report.notes += executor.set_up_mirror(commit.job)
         finally:
             if executor.op:
                 executor.op.result = report.to_json()

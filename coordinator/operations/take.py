@@ -228,6 +228,8 @@ def _take(
         report.stopped_job = not left
         if caches:
             caches.drop_older()
+    else:  # in case a command has died before it could
+        report.notes += executor.set_up_mirror(request.job)
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
 

@@ -118,7 +118,15 @@ class StandbyClient:
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
         place = (self.job, request.tree, request.trees, self.node)
         hook = request.same_step if request.stay else None
-        return Standby(*place, target, self.findings, connects_early=True, deciding=False, same_step=hook)
+        return Standby(
+            *place,
+            target,
+            self.findings,
+            connects_early=True,
+            deciding=False,
+            same_step=hook,
+            mirror=request.mirror,
+        )
 
     @cached_property
     def findings(self) -> list[dict[str, Any]]:

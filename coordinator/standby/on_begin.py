@@ -25,13 +25,14 @@ from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
-from cw_snapshot.coordinator.node.same_step.injection import with_hooks
+from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
+from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget, with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records import audit
@@ -155,7 +156,9 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
     early, hook = answer.get("connects_early", False), answer.get("same_step", False)
-    _start(caller, answer["why"], answer["incarnation"], early=early, hook=hook)
+    _start(
+        caller, answer["why"], answer["incarnation"], early=early, hook=hook, mirror=answer.get("mirror", 0)
+    )
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -449,12 +452,44 @@ def _resume_or_start(
             start_findings=kept,
         )
         with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
+            record = _with_its_mirror(caller, standbys, record) if hook else record
+            mirror = mirror_budget(record.labels)
             caller.records.cluster.save(record)
             early = all(one.connects_early for one in standbys)
             _send_decision(
-                caller, standbys, why=done.why, incarnation=incarnation, connects_early=early, same_step=hook
+                caller,
+                standbys,
+                why=done.why,
+                incarnation=incarnation,
+                connects_early=early,
+                same_step=hook,
+                mirror=mirror,
             )
-            _start(caller, done.why, incarnation, early=early, hook=hook)
+            _start(caller, done.why, incarnation, early=early, hook=hook, mirror=mirror)
+
+
+def _with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: ClusterJob) -> ClusterJob:
+    """Set up the mirror that a container or else a policy asks for, and return the job with its label.
+
+    :raises CwError: a container asks for it, and the job can't have it. A policy keeps no job from starting.
+    """
+    from cw_snapshot.coordinator.standby import peers
+
+    asked = max(one.mirror for one in standbys)
+    labels = standbys[0].target.labels
+    if not (budget := asked or mirror_policy(caller.settings, job.id, labels, caller.container.namespace)):
+        return job
+    mirrored = replace(job, labels=with_mirror(job.labels, budget))
+    try:
+        if len(set(job.nodes)) < 2:
+            raise UsageError(what=f"--mirror needs another node, and all containers are on {job.nodes[0]}")
+        peers.set_up_mirror(caller, mirrored)
+    except CwError as error:
+        if asked:
+            raise
+        caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
+        return job
+    return mirrored
 
 
 def _gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
@@ -477,7 +512,9 @@ def _gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
     return bool(policy)
 
 
-def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, hook: bool) -> None:
+def _start(
+    caller: StandbyClient, why: str, incarnation: int, *, early: bool, hook: bool, mirror: int = 0
+) -> None:
     """Have the standby fork the job's command, record the job, and only then let it run.
 
     :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
@@ -487,7 +524,8 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, ho
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
         unused, own = store.next_incarnation(job, incarnation)
-        for name, value in _variables(caller, early=early, hook=hook).items() - caller.environment.items():
+        variables = _variables(caller, early=early, hook=hook, mirror=mirror)
+        for name, value in variables.items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
         if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))):
@@ -503,7 +541,7 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, ho
             folder="",
             log=container_log(own),
             status=own / "status.json",
-            labels=with_same_step(target.labels, on=hook),
+            labels=with_mirror(with_same_step(target.labels, on=hook), mirror),
             ends=target.ends,
             owner=target.owner,
             standby=caller.key,
@@ -517,14 +555,19 @@ def _start(caller: StandbyClient, why: str, incarnation: int, *, early: bool, ho
     start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
 
 
-def _variables(caller: StandbyClient, *, early: bool, hook: bool) -> dict[str, str]:
+def _variables(caller: StandbyClient, *, early: bool, hook: bool, mirror: int = 0) -> dict[str, str]:
     """Return the job's environment, with the variables added that takes need.
 
     :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
         can set it, because ranks that differ in it hang.
     """
     variables = caller.environment | rseq.job_variables(caller.environment)
-    variables = with_hooks(variables, with_same_step(caller.request.labels, on=hook), caller.request.folder)
+    labels = with_mirror(with_same_step(caller.request.labels, on=hook), mirror)
+    variables = with_hooks(variables, labels, caller.request.folder)
+    if mirror:
+        from cw_snapshot.coordinator.standby import peers
+
+        variables |= zone_variables(labels, peers.zone_of_node(caller))
     if caller.request.hide_gap:
         variables[wall_clock.VARIABLE] = caller.request.hide_gap
     if variables.get(wall_clock.VARIABLE):

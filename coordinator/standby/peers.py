@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from cw_snapshot.coordinator.cluster import mirrors
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
@@ -17,6 +18,7 @@ from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
@@ -74,6 +76,18 @@ def restart_proof(caller: StandbyClient, lease: LeaseStatus | None = None) -> Re
 def still_occupied(caller: StandbyClient, nodes: Sequence[str]) -> set[str]:
     """Return those of these nodes that don't say that the job has ended there."""
     return set(nodes) - set(vacant_nodes(caller.job, _cluster(caller).only(nodes)))
+
+
+def set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:
+    """Set up the mirror of a job that is about to start.
+
+    :raises CwError: a node is silent, or its agent is too old.
+    """
+    mirrors.set_up(job, _cluster(caller))
+
+
+def zone_of_node(caller: StandbyClient) -> str:
+    return _cluster(caller).zones.get(caller.node, "")
 
 
 def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:

@@ -9,6 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.protocol.messages.mirror import parse_mirror_option, with_mirror
 from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
 from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -53,6 +54,8 @@ class StandbyRequest:
     command: list[str]
     stay: bool = False
     same_step: bool = False
+    mirror: int = 0
+    """The budget in bytes; 0 without `--mirror`."""
     require_proof: bool = False
     """Whether a silent node must be proven dead before the job goes on here. `lease` implies it."""
     lease: timedelta | None = None
@@ -86,11 +89,14 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     labels = parse_labels(value for name, value in fields if name == "label")
     if reserved := [key for key in labels if key.startswith("kubernetes.")]:
         raise UsageError(what=f"the label {reserved[0]} is set by the agent")
-    # Only a start gives a job this label: a restore has the hook if its snapshot has.
-    same_step = wants_same_step(labels) or "same-step" in given
+    # Only a start gives a job these labels: a restore has the hook if its snapshot has.
+    mirror = parse_mirror_option(given.get("mirror"))
+    same_step = wants_same_step(labels) or "same-step" in given or mirror > 0
+    labels = with_mirror(labels, 0)
     labels.pop(SAME_STEP_LABEL, None)
     if same_step and not ("stay" in given and trees > 1):
-        raise UsageError(what="--same-step needs survivors: give --stay, and --nnodes of two or more")
+        option = "--mirror" if mirror else "--same-step"
+        raise UsageError(what=f"{option} needs survivors: give --stay, and --nnodes of two or more")
     return StandbyRequest(
         kind=head[1],
         number=int(head[2]),
@@ -104,6 +110,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         gpu="gpu" in given,
         stay="stay" in given and trees > 1,
         same_step=same_step,
+        mirror=mirror,
         require_proof="require-proof" in given or "lease" in given,
         lease=_time("--lease", given["lease"]) if "lease" in given else None,
         hide_gap=parse_names(given["hide-gap"]) if "hide-gap" in given else "",

@@ -25,6 +25,8 @@ static const char help[] =
 	"                     back in this container. Give it to all of the job's containers.\n"
 	"  --same-step        With --stay: journal the steps of a data-parallel torch job, so that it\n"
 	"                     loses none of them then.\n"
+	"  --mirror SIZE      As --same-step, and also for state without a replica: it is copied to\n"
+	"                     another node, and uses at most this much memory on each.\n"
 	"  --require-proof    Wait until a silent node that may run the job is marked as off or fenced.\n"
 	"                     Without it, such a node counts as dead after 15s.\n"
 	"  --lease TIME       As --require-proof, but the end of the job's lease is proof too. A job\n"
@@ -67,6 +69,7 @@ static const struct option known[] = {
 	{ "gpu", no_argument, NULL, FOR_AGENT },
 	{ "between-steps", no_argument, NULL, FOR_AGENT },
 	{ "same-step", no_argument, NULL, FOR_AGENT },
+	{ "mirror", required_argument, NULL, FOR_AGENT },
 	{ "require-proof", no_argument, NULL, FOR_AGENT },
 	{ "lease", required_argument, NULL, FOR_AGENT },
 	{ "hide-gap", required_argument, NULL, FOR_AGENT },

@@ -128,6 +128,7 @@ def run(
     user: str | None = None,
     gpu: bool = False,
     same_step: bool = False,
+    mirror: str | int | None = None,
     between_steps: bool = False,
     **settings: Unpack[Options],
 ) -> dict[str, Any]:
@@ -135,11 +136,13 @@ def run(
     when the job runs.
 
     :param nodes: start on these nodes of the cluster; None for this machine.
+    :param mirror: the most memory for the job's mirror on each node, in bytes or as a size such as "60G".
     :raises CwError: the job was refused, or could not start.
     """
     _refuse_strings(command=command, nodes=nodes)
     words = _flags(gpu=gpu, same_step=same_step, between_steps=between_steps)
     words += _values(job_id=job_id, nodes=_joined(nodes), nproc_per_node=nproc_per_node, user=user)
+    words += _values(mirror=mirror)
     words += [f"--label={name}={value}" for name, value in (labels or {}).items()]
     return dict(_call("run", [*words, "--", *command], None, settings))
 

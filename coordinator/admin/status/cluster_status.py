@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, des
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
-from cw_snapshot.coordinator.cluster.hook_states import readiness
+from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
@@ -147,7 +147,10 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
         answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
     found = _job_answers(job, answers)
     if found.state == "running" and wants_same_step(job.labels):
-        found.same_step = readiness(job, cluster).verdict
+        state = readiness(job, cluster)
+        found.same_step = state.verdict
+        if state.mirror and state.verdict == READY:
+            found.mirror = state.mirror.summary()
     found.last_renewal = _last_renewal(job, cluster, assess(survey_of_answers(job, _answered(answers))).lost)
     return found
 

@@ -83,6 +83,7 @@ class JobAnswers:
     last_renewal: float | None = None
     errors: list[str] = field(default_factory=list)
     same_step: str = ""
+    mirror: str = ""
     running_findings: list[Finding] = field(default_factory=list)
 
     def apply_to(self, job: JobOverview) -> None:

@@ -366,6 +366,7 @@ class _OverviewReader:
                 job = self._jobs[one.job]
                 one.apply_to(job)
                 job.same_step = one.same_step
+                job.mirror = one.mirror
                 at_start = running_findings.to_json(job.findings)
                 job.running_findings = running_findings.since_start(one.running_findings, at_start)
                 self._unread += one.errors
@@ -409,13 +410,14 @@ class _OverviewReader:
         redactor.learn(os.environ)
         texts = set(others)
         for job in jobs:
-            texts.update((job.command, job.labels, job.same_step), job.stats.failing.values())
+            texts.update((job.command, job.labels, job.same_step, job.mirror), job.stats.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(obstacle.message for obstacle in job.obstacles)
             texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
+            job.mirror = clean[job.mirror]
             job.command, job.labels, job.same_step = (
                 clean[job.command],
                 clean[job.labels],

@@ -75,6 +75,8 @@ class JobOverview:
     labels: str = ""
     same_step: str = ""
     """For a running job with --same-step: "ready", or why not."""
+    mirror: str = ""
+    """For a job with --mirror that is ready: how often it is mirrored and what that costs, or why not."""
     findings: list[Finding] = field(default_factory=list)
     """The preflight findings from the job's start."""
     running_findings: list[Finding] = field(default_factory=list)

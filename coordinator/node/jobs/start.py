@@ -72,6 +72,8 @@ class StartRequest:
     """
     inherited: InheritedSettings | None = None
     """The resource limits, priorities and the like that the job gets instead of inheriting the agent's."""
+    needs_mirror: bool = False
+    """The user has asked for the mirror, and not only a policy. So a node without one refuses the start."""
 
 
 def is_torchrun(command: Sequence[str]) -> bool:

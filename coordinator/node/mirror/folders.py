@@ -68,11 +68,15 @@ def remove_memory_folder(state_dir: Path) -> None:
 def remove_orphans(node: str, parent: Path) -> None:
     """Delete the folders in `parent` that were made for a node of this name whose state directory is gone."""
     for folder in parent.glob("cw-mirror-*"):
-        with suppress(OSError):
-            if folder.name.startswith(f"cw-mirror-{node}-") and _is_private(folder):
-                link = (folder / _OWNER).readlink()
-                if memory_folder(link.parent) != folder:
-                    shutil.rmtree(folder)
+        if folder.name.startswith(f"cw-mirror-{node}-"):
+            remove_if_orphan(folder)
+
+
+def remove_if_orphan(folder: Path) -> None:
+    """Delete a folder in memory if its state directory no longer has the link to it."""
+    with suppress(OSError):
+        if _is_private(folder) and memory_folder((folder / _OWNER).readlink().parent) != folder:
+            shutil.rmtree(folder)
 
 
 def job_folder(state_dir: Path, job: str) -> Path | None:

@@ -96,14 +96,15 @@ class SlotFiles:
         spare = max(memory["MemAvailable"] - memory["MemTotal"] // _RESERVE_PARTS, 0)
         if more > spare:
             raise NoRoomForSlotsError(
-                f"two slots need {mib_text(more)}, and the node can spare {mib_text(spare)}; free memory there"
+                f"two slots need {mib_text(more)}, and the node can spare {mib_text(spare)}; "
+                "free memory there"
             )
         room = os.statvfs(self.folder)
         if room.f_blocks and more > room.f_bavail * room.f_frsize:
             raise NoRoomForSlotsError(
                 f"two slots need {mib_text(more)}, and the file system of {self.folder.parents[1]} has "
-                f"{mib_text(room.f_bavail * room.f_frsize)} free; enlarge it, or set the agent's cache_dir to "
-                "a larger tmpfs"
+                f"{mib_text(room.f_bavail * room.f_frsize)} free; enlarge it, or set the agent's cache_dir "
+                "to a larger tmpfs"
             )
 
     def clear(self, descriptor: int) -> None:

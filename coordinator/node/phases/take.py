@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
@@ -30,6 +31,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.records import (
     ContainerJson,
@@ -147,6 +149,8 @@ class TakeParticipant(Participant):
         request = self._request
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
+        if self._record and mirror_budget(self._record.labels):
+            detach_ranks(member.pid for member in tree.living)
         facts = tree_size.read(tree, self._settings.library_copies)
         limits = deadlines.take_limits(
             DeadlineInputs(facts.processes, facts.private_bytes, facts.connections),
@@ -176,7 +180,8 @@ class TakeParticipant(Participant):
         stopped.
         """
         begun, request, report = time.monotonic(), self._request, self.report
-        node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
+        with kept_detached(self._context.store, self._record, plan_only=request.plan_only):
+            node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
         tree = node.tree
         findings += self._same_step_findings(tree)
         findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]

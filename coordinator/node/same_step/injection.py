@@ -6,12 +6,13 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol.messages import quiesce, same_step
+from cw_snapshot.coordinator.protocol.messages import mirror, quiesce, same_step
 from cw_snapshot.same_step import waiting
 from cw_snapshot.snapshot.files.library_builds import real_folder
 
 _INSTALLED = Path(waiting.__file__).parent
 _COPY = "same-step"
+_MIRROR_VARIABLE = "CWSNAP_MIRROR"
 _SAME_STEP_DEFAULTS = {
     waiting.WAIT_VARIABLE: "540",  # less than torch's timeout, so that the job reports the first error
     # With torch's default, its watchdog ends the process without an abort that we could delay.
@@ -35,10 +36,17 @@ def with_hooks(
     site = (mounted / _COPY if mounted else _INSTALLED) / "site"
     return {
         **(_SAME_STEP_DEFAULTS if wanted[same_step.LABEL] else {}),
-        **base,
+        # A stray variable would have the ranks wait for slots that never come, and lift the ban on shards.
+        **{name: value for name, value in base.items() if name != _MIRROR_VARIABLE},
+        **({_MIRROR_VARIABLE: "1"} if mirror.mirror_budget(labels) else {}),
         "CWSNAP_HOOKS": ",".join(name for name, on in wanted.items() if on),
         "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")])),
     }
+
+
+def zone_variables(labels: Mapping[str, str], zone: str) -> dict[str, str]:
+    """Return the variable by which a job with a mirror keeps the copies of its journals in other zones."""
+    return {"CWSNAP_ZONE": zone} if zone and mirror.mirror_budget(labels) else {}
 
 
 def publish_hook(folder: Path) -> None:

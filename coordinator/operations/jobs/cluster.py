@@ -12,7 +12,7 @@ from datetime import timedelta
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.cluster import jobs, wait
+from cw_snapshot.coordinator.cluster import jobs, mirrors, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
@@ -162,6 +162,8 @@ class ClusterJobHandle(JobHandle):
         needed = partial(jobs.nodes_that_may_run, self._records, known)
         recorded = known.nodes if known else []
         trees = jobs.end(self.id, recorded, self._cluster, grace, assume_dead, epoch, needed)
+        if known is not None:
+            mirrors.close(known, {*recorded} - {*assume_dead}, self._cluster, for_good=True)
         if known is not None and not outage:
             try:
                 self._records.mark_stopped(known)

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NoReturn
 
-from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.host.signals import defer_signals
@@ -284,6 +284,8 @@ class _Migration:
             self._report.notes += refuse_if_waiting(job, settled)
         if settled is not None and settled.verdict is MigrationOutcome.WENT:
             self._report_after_commit(job)
+            self._report.notes += mirrors.try_to_set_up(job, self._executor.cluster)
+            mirrors.close(job, {*self._job.nodes} - {*job.nodes}, self._executor.cluster, for_good=False)
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
             self._raise_abort(job)
         if self._plan_only:

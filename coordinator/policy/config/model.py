@@ -20,6 +20,7 @@ from pydantic import (
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.settings import parse_age, parse_duration, parse_size
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
+from cw_snapshot.coordinator.protocol.messages.mirror import parse_budget
 
 _SECOND = timedelta(seconds=1)
 _HOUR = timedelta(hours=1)
@@ -328,6 +329,8 @@ class PolicyOptions(_Section):
     recover: RecoverConfig | None = None
     same_step: bool | None = None
     """The jobs start as with `--same-step`, and one that could not go on at the same step is reported."""
+    mirror: Annotated[int, BeforeValidator(parse_budget), _duration_schema("60G")] | None = None
+    """The jobs start as with `--mirror` and this size. It implies `same_step`, unless that is false."""
     migrate: MigrateConfig | None = None
     spares: _Nodes | None = None
     """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""

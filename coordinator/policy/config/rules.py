@@ -125,6 +125,7 @@ class JobRules:
     """How the job is recovered after losing a node; None unless its policy says `on_node_loss: recover`."""
     migrate: MigrateConfig | None = None
     same_step: bool = False
+    mirror: int = 0
     spares: tuple[str, ...] = ()
     free_after: timedelta = FREE_AFTER
     """The grace period of the runner's prunes; the same for all policies of a file."""
@@ -166,6 +167,8 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
     grace = _first(_GRACE, own.grace, shared.grace)
     schedule = own.schedule or shared.schedule
     recovers = (own.on_node_loss or shared.on_node_loss) == "recover"
+    mirror = _first(0, own.mirror, shared.mirror)
+    same_step = _first(mirror > 0, own.same_step, True if own.mirror else None, shared.same_step)
     return JobRules(
         policy=name,
         schedule=schedule,
@@ -189,7 +192,8 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
         recover=_first(RecoverConfig(), own.recover, shared.recover) if recovers else None,
         migrate=own.migrate or shared.migrate,
-        same_step=_first(False, own.same_step, shared.same_step),
+        same_step=same_step,
+        mirror=mirror if same_step else 0,
         spares=tuple(_first([], own.spares, shared.spares)),
     )
 

@@ -1,4 +1,4 @@
-"""How a policy's `same_step` reaches the start of a job, since no runner starts one.
+"""How a policy's `same_step` and `mirror` reach the start of a job, since no runner starts one.
 
 The runner saves its policies' selectors with its state, where `run` and the agents of containers read them.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage, cluster_documents
@@ -30,6 +30,7 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
     rules = rules_of(document)
     policies = [
         {"name": one.name, "selector": one.selector.model_dump(), "on": rules[one.name].same_step}
+        | ({"mirror": rules[one.name].mirror} if rules[one.name].mirror else {})
         for one in document.policies
     ]
     new = {"policies": policies} if any(one["on"] for one in policies) else {}
@@ -44,6 +45,18 @@ def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], na
 
     Nothing here may keep a job from starting. The runner reports one that should have the hook, and has not.
     """
+    return str(_policy_with_hook(settings, job, labels, namespace).get("name", ""))
+
+
+def mirror_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> int:
+    """Return the budget of the mirror that a policy asks for in a job that is about to start, or 0."""
+    budget = _policy_with_hook(settings, job, labels, namespace).get("mirror")
+    return budget if isinstance(budget, int) else 0
+
+
+def _policy_with_hook(
+    settings: Settings, job: str, labels: Mapping[str, str], namespace: str
+) -> Mapping[str, Any]:
     with suppress(CwError, LookupError, TypeError, ValueError):
         for policy in cluster_documents(settings).read(_FOLDER, _NAME)["policies"]:
             from cw_snapshot.coordinator.policy.config.model import JobSelector
@@ -51,5 +64,5 @@ def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], na
 
             starting = RunningJob(job, 0, 0.0, labels, namespace=namespace)
             if (selected := selects(JobSelector(**policy["selector"]), starting)) is not False:
-                return str(policy["name"]) if selected and policy["on"] else ""
-    return ""
+                return policy if selected and policy["on"] else {}
+    return {}

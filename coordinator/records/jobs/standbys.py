@@ -148,6 +148,8 @@ class Standby:
     """Whether it was given `--same-step`. None if it can't have the hook: it lacks `--stay`, or its agent is
     too old.
     """
+    mirror: int = 0
+    """The bytes that its `--mirror` gives."""
 
     @property
     def spare(self) -> bool:
@@ -174,6 +176,7 @@ class Standby:
             document.get("deciding", True),
             document.get("has_seen_job", False),
             document.get("same_step"),
+            document.get("mirror", 0),
         )
 
 

@@ -146,11 +146,14 @@ def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
         "same_step": state.verdict if state else None,
         "skippable_steps": state.skippable_steps if state else None,
         "steps_since_take": state.steps_since_take if state else None,
+        "mirror": asdict(state.mirror) if state and state.mirror else None,
     }
 
 
 def _note_same_step(job: str, state: Readiness) -> None:
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
+    if state.mirror and not (state.mirror.problem and state.mirror.problem in state.verdict):
+        note(printable(f"  mirror: {state.mirror.summary()}"))
     if state.steps_since_take is not None:
         steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
         note(f"  a recovery could skip {steps} since the last take")

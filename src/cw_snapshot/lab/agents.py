@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -57,6 +58,13 @@ def killed_mark(folder: Path, node: LabNode) -> Path:
     lab also reports the node as fenced (confirmed dead).
     """
     return folder / f"{node.name}.killed"
+
+
+def remove_slots(node: Path) -> None:
+    """Delete what the mirror keeps in memory for the node with this folder (docs/internals/mirror.md)."""
+    with suppress(OSError):
+        if (memory := (node / "mirror").readlink()).lstat().st_uid == 0:
+            shutil.rmtree(memory, ignore_errors=True)
 
 
 def certificates_folder(folder: Path) -> Path:

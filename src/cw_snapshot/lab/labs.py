@@ -157,7 +157,7 @@ class Lab:
 
     def kill(self, node: str, *, confirmed: bool = True) -> None:
         """Simulate a node's power loss: drop its network traffic, kill its processes, and delete its
-        nftables tables and its agent's cache of snapshot data.
+        nftables tables and what its agent keeps in memory.
 
         :param confirmed: also report the node as fenced (confirmed dead), as a scheduler would.
         """
@@ -171,6 +171,7 @@ class Lab:
         if confirmed:
             self._mark(node, "fenced", "the lab has cut its power")
         shutil.rmtree(agents.node_folder(self.folder, member) / "cache", ignore_errors=True)
+        agents.remove_slots(agents.node_folder(self.folder, member))
 
     def revive(self, node: str) -> None:
         """Put a killed, isolated or drained node back into service."""
@@ -328,6 +329,8 @@ def _remove(name: str) -> None:
     lost = agents.namespaces_of(FOLDER / name)
     namespaces.kill_processes(network.namespaces_of(name), _KILL_TIMEOUT, unnamed=lost)
     network.remove(name)
+    for node in (FOLDER / name).glob("nodes/*"):
+        agents.remove_slots(node)
     shutil.rmtree(FOLDER / name, ignore_errors=True)
 
 

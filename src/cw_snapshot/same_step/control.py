@@ -129,6 +129,12 @@ class RankControl:
         self.hook.mirror.attach(channel, slots)
         return {}
 
+    def on_detach(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+        """Detach the mirror, before a preflight or a migration."""
+        if self.hook and self.hook.mirror:
+            self.hook.mirror.detach()
+        return {}
+
     def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> dict[str, Any]:
         """Give a digest of a step's fingerprints, and with `whole` each one with its tensor's name."""
         assert self.hook and self.hook.gate

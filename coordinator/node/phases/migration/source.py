@@ -9,6 +9,7 @@ from typing import cast
 from cw_snapshot.coordinator.dataplane.page_stream import PageStreamSender
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
 from cw_snapshot.coordinator.node.lease_guard_start import lease_of
+from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.migration.gpu_pause import predict_gpu_pause
 from cw_snapshot.coordinator.node.phases.migration.participant import MigrationParticipant, PhaseHandlers
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     SourcePlanResult,
     TreeFigures,
 )
+from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.coordinator.records.jobs.local import JobStore, read_records
@@ -57,6 +59,9 @@ class SourceParticipant(MigrationParticipant):
                 raise ContainerMigrationError(job=request.job)
             self._container["standby"] = self._record.standby
         tree = trees.find(self._record.root_pid)
+        if mirror_budget(self._record.labels):
+            self._locks.enter_context(kept_detached(self._store, self._record, plan_only=request.plan_only))
+            detach_ranks(member.pid for member in tree.living)
         self._job = tree_size.read(tree)
         size = DeadlineInputs(self._job.processes, self._job.private_bytes, self._job.connections)
         self._tree = MigrationSource(

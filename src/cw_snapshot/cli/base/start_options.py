@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.host import caller_context, slurm_allocation
 from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
+from cw_snapshot.coordinator.protocol.messages.mirror import parse_mirror_option, with_mirror
 from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -76,6 +77,13 @@ _OPTIONS = (
         "See docs/guides/same-step.md.",
     ),
     click.option(
+        "--mirror",
+        metavar="SIZE",
+        help="As --same-step, and also for state without a replica, as with FSDP2 or ZeRO: each rank's state "
+        "is copied to another node's memory. SIZE is the most memory for that on each node; it needs four "
+        "times the state of a node's ranks.",
+    ),
+    click.option(
         "--hide-gap",
         metavar="LIBRARY,...",
         help=(
@@ -87,13 +95,25 @@ _OPTIONS = (
 )
 
 
-def _policy_asks_same_step(context: CommandContext, job: str, labels: dict[str, str]) -> bool:
-    from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
+def _same_step_labels(
+    context: CommandContext, job: str, labels: dict[str, str], nodes: int, *, same_step: bool, budget: int
+) -> dict[str, str]:
+    """Add the labels of --same-step and --mirror, as the options or else a policy ask for them."""
+    if nodes < 2:
+        if budget or same_step:
+            lacks = "--mirror needs another node" if budget else "--same-step needs replicas on another node"
+            raise UsageError(what=f"{lacks}; give --nodes with two or more")
+    elif not budget:
+        from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 
-    selected_by = slurm_allocation.with_allocation_labels(labels, os.environ)
-    if policy := same_step_policy(context.settings, job, selected_by):
-        note(f"note: policy {policy} turns on --same-step, if the job starts from the beginning")
-    return bool(policy)
+        selected_by = slurm_allocation.with_allocation_labels(labels, os.environ)
+        policy = same_step_policy(context.settings, job, selected_by)
+        budget = mirror_policy(context.settings, job, selected_by) if policy else 0
+        if budget or (policy and not same_step):
+            option = "--mirror" if budget else "--same-step"
+            note(f"note: policy {policy} turns on {option}, if the job starts from the beginning")
+            same_step = True
+    return with_mirror(with_same_step(labels, on=same_step or budget > 0), budget)
 
 
 def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -112,6 +132,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         gpu: bool,
         between_steps: bool,
         same_step: bool,
+        mirror: str | None,
         hide_gap: str | None,
         lease: str | None,
         cmd: tuple[str, ...],
@@ -121,8 +142,6 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
-        if same_step and len(others["nodes"] or ()) < 2:
-            raise UsageError(what="--same-step needs replicas on another node; give --nodes with two or more")
         folder = Path()
         if around := caller_context.current:
             user, folder = (
@@ -131,12 +150,13 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             )
         job, labelled = check_name("job id", job_id), parse_labels(labels)
         labelled = with_between_steps(labelled, on=between_steps, gpu=gpu)
-        if not same_step and len(others["nodes"] or ()) > 1:
-            same_step = _policy_asks_same_step(context, job, labelled)
+        nodes = len(others["nodes"] or ())
+        budget = parse_mirror_option(mirror)
         request = StartRequest(
             job=job,
             command=cmd,
-            labels=with_same_step(labelled, on=same_step),
+            labels=_same_step_labels(context, job, labelled, nodes, same_step=same_step, budget=budget),
+            needs_mirror=budget > 0,
             nproc_per_node=nproc_per_node,
             user=user,
             folder=absolute(folder),

@@ -249,6 +249,7 @@ def _facts(job: JobOverview, now: float) -> Iterator[Html]:
         "Command": job.command,
         "Labels": job.labels,
         "Same-step recovery": job.same_step,
+        "Mirror": job.mirror,
         "Nodes": ", ".join(job.nodes),
         "Started": f"{utc_text(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
         "Verified": f"{span_text(now - stats.verified_at)} ago" if stats.verified_at else "",

@@ -1,0 +1,89 @@
+"""Asks a job's nodes whether its mirror would save it, and what the mirror costs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each, is_too_old
+from cw_snapshot.coordinator.node.mirror.slots import mib_text
+from cw_snapshot.coordinator.protocol.messages.mirror import (
+    MIRROR_STATE,
+    MirrorStateQuestion,
+    TreeMirrorJson,
+    mirror_budget,
+)
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorState:
+    """The field `mirror` of a job in `ps --json` (docs/reference/json.md)."""
+
+    problem: str
+    """Why a rank's version may not be on another node; empty if each one's is."""
+    budget_bytes: int
+    needed_bytes: int = 0
+    used_bytes: int = 0
+    every_steps: int = 0
+    most_steps_again: int = 0
+    stall_seconds: float = 0.0
+
+    def summary(self) -> str:
+        if self.problem:
+            return f"off: {self.problem}"
+        every = "every step" if self.every_steps <= 1 else f"every {self.every_steps} steps"
+        memory = f"{mib_text(self.used_bytes)} of {mib_text(self.budget_bytes)}"
+        return (
+            f"{every}, at most {self.most_steps_again} computed again; each copy stalls its step for "
+            f"{self.stall_seconds * 1e3:.1f} ms; {memory} on the fullest node"
+        )
+
+
+def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
+    """Return the state of a running job's mirror; None if it has none."""
+    if not (budget := mirror_budget(job.labels)):
+        return None
+    with cluster.connect(job.nodes) as clients:
+        asked = {t: (clients[n], MirrorStateQuestion(job=job.id, tree=t)) for t, n in enumerate(job.nodes)}
+        answers = ask_each(MIRROR_STATE, asked, only_reads=True)
+    trees = []
+    for node, answer in zip(job.nodes, answers.values(), strict=True):
+        if isinstance(answer, CwError):
+            why = "its agent is too old for a mirror; upgrade it" if is_too_old(answer) else answer.message
+            return MirrorState(f"on {node}: {why}", budget)
+        trees.append(answer)
+    return judge_mirror(job.nodes, trees, budget)
+
+
+def judge_mirror(nodes: Sequence[str], trees: Sequence[TreeMirrorJson], budget: int) -> MirrorState:
+    """Return the state of a mirror, given each tree's node and answer."""
+    own: Counter[str] = Counter()
+    held: Counter[str] = Counter()
+    problems = []
+    for node, tree in zip(nodes, trees, strict=True):
+        own[node] += tree["slot_bytes"]
+        held[tree["holder"]] += tree["slot_bytes"]
+        if tree["problem"]:
+            problems.append(f"on {node}: {tree['problem']}")
+        elif tree["holder"] == node:
+            problems.append(f"all its trees are on {node}; migrate some to another node")
+        elif tree["holder"] not in nodes:
+            problems.append(f"it has left {tree['holder']}; `cw-snapshot take` gives {node} another holder")
+    needed = 2 * max(own[node] + held[node] for node in own)
+    if needed > budget:
+        problems[:0] = [
+            f"it needs {mib_text(needed)} on a node, and its budget is {mib_text(budget)}; start the job "
+            f"with --mirror {mib_text(needed).replace(' MiB', 'M')} or more"
+        ]
+    return MirrorState(
+        problem=problems[0] if problems else "",
+        budget_bytes=budget,
+        needed_bytes=needed,
+        used_bytes=max(tree["used_bytes"] for tree in trees),
+        every_steps=max(tree["every"] for tree in trees),
+        most_steps_again=max(tree["most_again"] for tree in trees),
+        stall_seconds=max(tree["stall_s"] for tree in trees),
+    )

@@ -1,0 +1,81 @@
+"""Tells a job's nodes who holds whose versions (docs/internals/mirror.md)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, ask_each, is_too_old
+from cw_snapshot.coordinator.protocol.messages import mirror as asked
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
+from cw_snapshot.same_step.plan import failure_domains, neighbours_of_all
+
+_CLOSE_TIMEOUT = timedelta(seconds=2)
+"""Short, since a node that the job has left may be dead. Its agent also deletes the slots by itself."""
+
+
+def holders_of(nodes: Sequence[str], zones: Mapping[str, str]) -> dict[str, str]:
+    """Return the node that holds each node's versions, given each tree's node.
+
+    The gate places the journals' copies by the same rule. So with equally many ranks on each node, a rank's
+    journal and its versions have their copies on the same node, and a second death takes both or neither.
+    """
+    distinct = list(dict.fromkeys(nodes))
+    domains = failure_domains(distinct, [zones.get(node, "") for node in distinct])
+    return {
+        node: distinct[following]
+        for node, (following, _) in zip(distinct, neighbours_of_all(domains), strict=True)
+    }
+
+
+def set_up(job: ClusterJob, cluster: Cluster) -> None:
+    """Set up a job's mirror on its nodes, if it has one. Nodes that are set up already keep their slots.
+
+    :raises CwError: a node is silent, or its agent is too old. All others are set up as far as possible.
+    """
+    if not (budget := asked.mirror_budget(job.labels)):
+        return
+    holders = holders_of(job.nodes, cluster.zones)
+    trees: dict[str, list[int]] = {node: [] for node in holders}
+    for tree, node in enumerate(job.nodes):
+        trees[node].append(tree)
+
+    def opening(holder: str, source: str) -> asked.OpenMirrorQuestion:
+        facts = repr((job.started, job.incarnation, trees[holder], trees[source]))
+        return {"job": job.id, "budget": budget, "placement": hashlib.sha256(facts.encode()).hexdigest()}
+
+    with cluster.connect(list(holders)) as clients:
+        opened = ask_each(
+            asked.OPEN_MIRROR, {to: (clients[to], opening(to, node)) for node, to in holders.items()}
+        )
+        questions = {}
+        for node, to in holders.items():
+            if not isinstance(answer := opened[to], CwError) and not isinstance(opened[node], CwError):
+                host = cluster.address(to).rpartition(":")[0].strip("[]")
+                holder = asked.HolderJson(node=to, host=host, port=answer["port"], key=answer["key"])
+                questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))
+        told = ask_each(asked.SET_HOLDER, questions)
+    for node, error in (*opened.items(), *told.items()):
+        if isinstance(error, CwError):
+            raise AgentTooOldError(node=node, evidence=["it has no mirror"]) if is_too_old(error) else error
+
+
+def try_to_set_up(job: ClusterJob, cluster: Cluster) -> list[str]:
+    """As :func:`set_up`, for a job that runs and must go on. Return a note if that has failed."""
+    try:
+        set_up(job, cluster)
+    except CwError as error:
+        return [f"the mirror is off until a take sets it up, so a death would lose steps: {error.message}"]
+    return []
+
+
+def close(job: ClusterJob, nodes: Collection[str], cluster: Cluster, *, for_good: bool) -> None:
+    """Have those of these nodes that answer delete a job's slots."""
+    if asked.mirror_budget(job.labels):
+        question = asked.CloseMirrorQuestion(job=job.id, for_good=for_good)
+        with cluster.connect(list(cluster.only(nodes).nodes)) as clients:
+            ask_each(
+                asked.CLOSE_MIRROR, {node: (one, question) for node, one in clients.items()}, _CLOSE_TIMEOUT
+            )

@@ -1,0 +1,180 @@
+"""The agent's part in the mirror: it sets up a job's folder, keeps its process running, and deletes both."""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node.mirror import folders
+from cw_snapshot.coordinator.node.mirror.live_files import (
+    HOLDER,
+    LINKS,
+    LOG,
+    ORDER,
+    MirrorOrder,
+    process_runs,
+)
+from cw_snapshot.coordinator.protocol.messages import mirror as asked
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
+from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobState, check_name, tree_stores
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.contents import on_tmpfs
+from cw_snapshot.snapshot.network.translation import old_addresses
+
+_PROCESS = ("-I", "-m", "cw_snapshot.coordinator.node.mirror.process")
+_SHARED_MEMORY = Path("/dev/shm")
+_SECRET_VARIABLES = ("CW_SNAPSHOT_", "AWS_")
+_RAN = "ran"
+_TEND_EVERY = timedelta(seconds=2)
+_LIVE_FOR = timedelta(minutes=15)
+"""How long slots outlast the job's trees here. Survivors on other nodes wait 9 minutes for a rescue."""
+_TAKEN_FOR = timedelta(hours=1)
+_changing = threading.Lock()
+_tended: set[Path] = set()
+
+
+def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestion) -> asked.OpenMirrorAnswer:
+    """Get ready to hold another node's versions. The same question again changes nothing."""
+    state_dir = settings.state_dir
+    job = check_name("job id", question["job"])
+    with _changing:
+        live = folders.live_folder(state_dir, job)
+        order: MirrorOrder | None = read_json(live / ORDER) if live else None
+        same = order and (order["placement"], order["budget"]) == (question["placement"], question["budget"])
+        if not (live and order and same and _revive(state_dir, live)):
+            folders.drop_live(state_dir, job)
+            parent = _memory_parent(settings)
+            folders.remove_orphans(node, parent)
+            folder = make_private_dir(folders.make_memory_folder(state_dir, node, parent) / job)
+            live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
+            with _listen(0) as listener:
+                order = {**question, "port": listener.getsockname()[1], "key": secrets.token_hex(32)}
+                write_json(live / ORDER, order, durable=False)
+                _spawn(state_dir, live, listener)
+    keep_tending(state_dir)
+    return {"port": order["port"], "key": order["key"]}
+
+
+def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -> NoAnswer:
+    old_addresses.exempt_port(question["holder"]["port"])
+    if live := folders.live_folder(settings.state_dir, question["job"]):
+        write_json(live / HOLDER, question["holder"], durable=False)
+    return {}
+
+
+def close_mirror(_node: str, settings: Settings, question: asked.CloseMirrorQuestion) -> NoAnswer:
+    with _changing:
+        folders.drop_live(settings.state_dir, question["job"])
+        if question["for_good"]:
+            folders.drop_taken(settings.state_dir, question["job"])
+    return {}
+
+
+def _memory_parent(settings: Settings) -> Path:
+    return settings.cache_dir if settings.cache_dir and on_tmpfs(settings.cache_dir) else _SHARED_MEMORY
+
+
+def _listen(port: int) -> socket.socket:
+    both = socket.has_dualstack_ipv6()
+    return socket.create_server(
+        ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+    )
+
+
+def _revive(state_dir: Path, live: Path) -> bool:
+    """Start a folder's process again if it has died, on the port that the other node knows. Return whether it
+    runs.
+    """
+    with suppress(OSError):
+        if not process_runs(live) and (order := read_json(live / ORDER)):
+            with _listen(order["port"]) as listener:
+                _spawn(state_dir, live, listener)
+        return process_runs(live)
+    return False
+
+
+def _spawn(state_dir: Path, live: Path, listener: socket.socket) -> None:
+    (live / LINKS).unlink(missing_ok=True)
+    with ExitStack() as opened:
+        lock = os.open(live, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        opened.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        process = subprocess.Popen(
+            [sys.executable, *_PROCESS, str(state_dir.absolute()), str(live), str(listener.fileno())],
+            env={name: value for name, value in os.environ.items() if not name.startswith(_SECRET_VARIABLES)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=opened.enter_context((live / LOG).open("wb")),
+            pass_fds=[lock, listener.fileno()],
+            cwd="/",
+            start_new_session=True,
+        )
+    threading.Thread(target=process.wait, name="mirror", daemon=True).start()
+
+
+def keep_tending(state_dir: Path) -> None:
+    """Call :func:`tend` in the background from now on, unless this agent does already."""
+
+    def run() -> None:
+        while True:
+            try:
+                tend(state_dir, time.time())
+            except OSError as error:
+                logging.getLogger(__name__).warning("warning: the mirror's slots can't be checked: %s", error)
+            time.sleep(_TEND_EVERY.total_seconds())
+
+    with _changing:
+        if state_dir not in _tended:
+            _tended.add(state_dir)
+            threading.Thread(target=run, name="mirrors", daemon=True).start()
+
+
+def tend(state_dir: Path, now: float) -> None:
+    """Start the processes that have died, and delete the slots of jobs that have ended or left this node."""
+    with _changing:
+        if not (memory := folders.memory_folder(state_dir)):
+            return
+        jobs = list(memory.glob("[!.]*"))
+        for folder in jobs:
+            with suppress(CwError, FileNotFoundError):  # a damaged record; a rescue takes the slots
+                _tend_job(state_dir, folder, now)
+        if not any(folder.exists() for folder in jobs):
+            folders.remove_memory_folder(state_dir)
+
+
+def _tend_job(state_dir: Path, folder: Path, now: float) -> None:
+    """The folder's time of modification says when the job was last seen running, or was last rescued."""
+    job = folder.name
+    trees = [store.find(job) for store in tree_stores(state_dir).values() if store.knows(job)]
+    live = folders.live_folder(state_dir, job)
+    unseen = timedelta(seconds=now - folder.stat().st_mtime)
+    if any(tree.runs for tree in trees):
+        os.utime(folder, (now, now))
+        if live:
+            (live / _RAN).touch()
+    elif unseen > _TAKEN_FOR:
+        shutil.rmtree(folder)
+        return
+    elif live:
+        # A tree that has failed may yet be rescued from these slots, and so may the node that they hold.
+        newest = max(trees, key=lambda tree: tree.record.started, default=None)
+        finished = newest and newest.state is JobState.ENDED and not (newest.exit_code or newest.signal)
+        if unseen > _LIVE_FOR or (finished and (live / _RAN).exists()):
+            folders.drop_live(state_dir, job)
+    if live:
+        _revive(state_dir, live)
+    if not any(folder.iterdir()):
+        folder.rmdir()

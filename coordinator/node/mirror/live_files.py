@@ -1,0 +1,41 @@
+"""The files beside a job's live slots, through which the agent and the mirror's process talk.
+
+They are in memory like the slots. So they outlast both programs, and no key reaches a disk.
+"""
+
+from __future__ import annotations
+
+import fcntl
+from pathlib import Path
+from typing import TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.mirror import OpenMirrorAnswer, OpenMirrorQuestion
+from cw_snapshot.coordinator.records.directory import flocked
+
+ORDER = "order.json"
+"""A `MirrorOrder`. It never changes."""
+HOLDER = "holder.json"
+"""A `HolderJson`."""
+LINKS = "links.json"
+"""A `LinkStates`, from the process."""
+LOG = "log"
+
+
+class MirrorOrder(OpenMirrorQuestion, OpenMirrorAnswer):
+    pass
+
+
+class LinkStates(TypedDict):
+    held: list[int]
+    """The ranks of which the holder has confirmed a version, and whose link has not failed since."""
+    problems: dict[str, str]
+    """By rank, why its last link has failed."""
+
+
+def process_runs(live: Path) -> bool:
+    """Return whether a process serves this folder. It holds the folder's lock."""
+    try:
+        with flocked(live, fcntl.LOCK_SH | fcntl.LOCK_NB):
+            return False
+    except BlockingIOError:
+        return True

@@ -1,0 +1,166 @@
+"""The mirror's process: it serves one job on one node, until the folder of its slots is gone.
+
+    python -I -m cw_snapshot.coordinator.node.mirror.process STATE_DIR FOLDER LISTENER
+
+It is not the agent, because it maps files that the job can truncate, and so may die of SIGBUS. It outlives
+the agent, and imports everything at the top, because an upgrade may replace the files while it runs.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import threading
+import time
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.mirror import folders
+from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
+from cw_snapshot.coordinator.node.mirror.live_files import HOLDER, LINKS, ORDER, LinkStates, MirrorOrder
+from cw_snapshot.coordinator.node.mirror.ranks import JobRanks, TreeInUseError, WaitingRank
+from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
+from cw_snapshot.coordinator.protocol.messages.mirror import HolderJson
+from cw_snapshot.coordinator.records.directory import read_json, write_json
+from cw_snapshot.errors import CwError
+from cw_snapshot.same_step.mirror.slot import Stamp
+
+_TICK = timedelta(seconds=0.25)
+_LONGEST_PAUSE = timedelta(seconds=5)
+_AGE_PARTS = 30
+"""The pause between two searches for ranks is the time since a rank last came or went, divided by this."""
+_RETRY = timedelta(seconds=2)
+
+
+class NodeMirror:
+    """Gives each of a job's ranks on this node a thread, which links it to the holder."""
+
+    def __init__(self, state_dir: Path, files: SlotFiles, job: str) -> None:
+        self._state_dir = state_dir
+        self._files = files
+        self._ranks = JobRanks(state_dir, job)
+        self._holder: HolderJson | None = None
+        self._lock = threading.Lock()
+        self._served: dict[int, WaitingRank] = {}
+        self._held: set[int] = set()
+        self._problems: dict[str, str] = {}
+        self._channels: set[socket.socket] = set()
+        self._changed = time.monotonic()
+
+    def run(self) -> None:
+        searched = 0.0
+        while self._files.folder.exists() and folders.memory_folder(self._state_dir):
+            self._follow_holder()
+            pause = min((time.monotonic() - self._changed) / _AGE_PARTS, _LONGEST_PAUSE.total_seconds())
+            if self._holder and time.monotonic() - searched >= pause:
+                self._serve_waiting_ranks(self._holder)
+                searched = time.monotonic()
+            time.sleep(_TICK.total_seconds())
+
+    def _follow_holder(self) -> None:
+        holder = read_json(self._files.folder / HOLDER)
+        with self._lock:
+            if holder != self._holder:
+                self._holder = holder
+                self._held.clear()
+                self._publish()
+                for channel in self._channels:
+                    channel.shutdown(socket.SHUT_RDWR)
+
+    def _serve_waiting_ranks(self, holder: HolderJson) -> None:
+        for rank in self._ranks.waiting({one.pid for one in self._served.copy().values()}):
+            if self._served.setdefault(rank.rank, rank) is rank:
+                threading.Thread(target=self._serve, args=[rank, holder], daemon=True).start()
+
+    def _serve(self, rank: WaitingRank, holder: HolderJson) -> None:
+        try:
+            try:
+                with self._files.pair("own", rank.rank, rank.slot_bytes) as slots:
+                    problem = self._link(rank, slots, holder)
+            except OSError as error:
+                problem = f"rank {rank.rank} has no slots: {error.strerror or error}"
+            if problem:
+                self._note(rank.rank, holder, problem)
+                time.sleep(_RETRY.total_seconds())
+            else:
+                self._changed = time.monotonic()
+        finally:
+            del self._served[rank.rank]
+
+    def _link(self, rank: WaitingRank, slots: list[int], holder: HolderJson) -> str:
+        """Send a rank's versions until it detaches. Return what has failed, or ""."""
+        address = (holder["host"], holder["port"])
+        key = bytes.fromhex(holder["key"])
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            with self._lock:
+                self._channels.add(ours)
+                if holder != self._holder:
+                    return ""
+            with VersionSender(address, key, rank.rank, slots, rank.slot_bytes) as sender:
+                self._attach(rank, [theirs.fileno(), *slots])
+                theirs.close()
+                sender.serve(ours, partial(self._note_held, holder))
+        except NoRoomForSlotsError as error:
+            return f"{holder['node']} can't hold the versions of rank {rank.rank}: {error}"
+        except OSError as error:
+            return (
+                f"the versions of rank {rank.rank} don't reach {holder['node']}: {error.strerror or error}; "
+                f"check that node, its agent, and the way to its TCP port {holder['port']}"
+            )
+        except CwError as error:
+            return f"rank {rank.rank} has not accepted its slots: {error.message}"
+        finally:
+            with self._lock:
+                self._channels.discard(ours)
+            ours.close()
+            theirs.close()
+        return ""
+
+    def _attach(self, rank: WaitingRank, descriptors: list[int]) -> None:
+        while True:
+            with suppress(TreeInUseError):
+                return self._ranks.attach(rank, descriptors)
+            time.sleep(_TICK.total_seconds())
+
+    def _note_held(self, holder: HolderJson, stamp: Stamp) -> None:
+        if stamp.rank not in self._held:
+            self._note(stamp.rank, holder, "")
+
+    def _note(self, rank: int, holder: HolderJson, problem: str) -> None:
+        with self._lock:
+            if holder != self._holder:
+                return
+            if problem:
+                self._held.discard(rank)
+                self._problems[str(rank)] = problem
+            else:
+                self._held.add(rank)
+                self._problems.pop(str(rank), None)
+            self._publish()
+
+    def _publish(self) -> None:
+        path = self._files.folder / LINKS
+        try:
+            write_json(path, LinkStates(held=sorted(self._held), problems=self._problems), durable=False)
+        except OSError:  # no room, and the old file may call a version safe
+            path.unlink(missing_ok=True)
+
+
+def main(state_dir: str, folder: str, listener: str) -> None:
+    with suppress(OSError):
+        Path("/proc/self/comm").write_text("cw-mirror")
+        Path("/proc/self/oom_score_adj").write_text("1000")  # before any rank
+    order: MirrorOrder = read_json(Path(folder) / ORDER)
+    files = SlotFiles(Path(folder), order["budget"])
+    VersionHolder(socket.socket(fileno=int(listener)), bytes.fromhex(order["key"]), files)
+    NodeMirror(Path(state_dir), files, order["job"]).run()
+    folders.remove_if_orphan(files.folder.parents[1])
+    os._exit(0)  # other threads may be in the middle of a transfer
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

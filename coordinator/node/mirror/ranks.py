@@ -1,0 +1,161 @@
+"""Finds a job's ranks on this node, and attaches them to their slots, but never during an operation.
+
+A dump would fail at a connection to a rank's control socket, at its channel and at its slots. So this works
+as a check of a running job does: it locks the tree's check file, and then looks whether an operation holds
+the tree. An operation does the reverse, and then has the ranks detach.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
+from cw_snapshot.coordinator.records.directory import check_lock_path, flocked
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
+from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.kernel import tree as trees
+
+_PATIENCE = timedelta(seconds=5)
+_PINNING = timedelta(minutes=2)
+"""How long a rank may take to map and pin its slots, or to give them up."""
+_AT_ONCE = 16
+_MOST_RANKS = 1 << 31
+_MOST_COUNT = 1 << 50
+
+
+class TreeInUseError(Exception):
+    """An operation or a check works on the tree."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingRank:
+    """A rank that knows the size of its slots, and has none."""
+
+    tree: int
+    pid: int
+    rank: int
+    slot_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class RankMirrorStatus:
+    """What a rank says of its mirror."""
+
+    rank: int
+    problem: str
+    slot_bytes: int = 0
+    every: int = 0
+    most_again: int = 0
+    stall_s: float = 0.0
+
+
+def parse_status(status: Any) -> RankMirrorStatus | None:
+    """Read a hook's status, which may be anything. Return None unless it is that of a rank."""
+    rank = status.get("rank")
+    if type(rank) is not int or not 0 <= rank < _MOST_RANKS:
+        return None
+    with suppress(LookupError, TypeError, ValueError, OverflowError):
+        told = status["mirror"]
+        size, every, again = (int(told[name]) for name in ("slot_bytes", "every", "most_again"))
+        stall = float(told["stall_s"])
+        if all(0 <= count < _MOST_COUNT for count in (size, every, again)) and 0 <= stall < math.inf:
+            return RankMirrorStatus(rank, str(told["problem"])[:500], size, every, again, stall)
+    return RankMirrorStatus(rank, "its hook has no mirror; the job must keep the variable CWSNAP_MIRROR")
+
+
+def ask_status(pid: int) -> RankMirrorStatus | None:
+    """Return what a process says of its mirror; None if it is no rank, or is silent."""
+    with suppress(CwError):
+        return parse_status(_ask(pid, "status", _PATIENCE))
+    return None
+
+
+def _ask(pid: int, do: str, patience: timedelta, descriptors: Sequence[int] = ()) -> dict[str, Any]:
+    line = json.dumps({"do": do})
+    return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
+
+
+def detach_ranks(pids: Iterable[int]) -> None:
+    """Have these processes give up their slots and channels. Preflight refuses a process that has not."""
+
+    def detach(pid: int) -> None:
+        with suppress(CwError):
+            _ask(pid, "detach", _PINNING)
+
+    with ThreadPoolExecutor(_AT_ONCE) as threads:
+        list(threads.map(detach, pids))
+
+
+def kept_detached(
+    store: JobStore, record: JobRecord | None, *, plan_only: bool
+) -> AbstractContextManager[None]:
+    """Keep a tree's ranks from being attached during a plan, which does not hold the tree's lock."""
+    if not (plan_only and record and mirror_budget(record.labels)):
+        return nullcontext()
+    return flocked(check_lock_path(store.lock_path(record.id)), fcntl.LOCK_SH, os.O_RDWR | os.O_CREAT)
+
+
+class JobRanks:
+    """The ranks of one job on this node."""
+
+    def __init__(self, state_dir: Path, job: str) -> None:
+        self._state_dir = state_dir
+        self._job = job
+        self._one_at_a_time = threading.Lock()
+
+    def waiting(self, attached: set[int]) -> list[WaitingRank]:
+        """Return the ranks that wait for slots, in those trees that no operation works on.
+
+        :param attached: processes that need not be asked.
+        """
+        found = []
+        for tree, store in tree_stores(self._state_dir).items():
+            if store.knows(self._job):
+                with suppress(CwError, OSError, TreeInUseError), self._between_operations(store) as pids:
+                    for pid in pids - attached:
+                        self._give_way(store)
+                        if (status := ask_status(pid)) and status.slot_bytes:
+                            found.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
+        return found
+
+    def attach(self, rank: WaitingRank, descriptors: Sequence[int]) -> None:
+        """Give a rank its channel and its slots.
+
+        :raises TreeInUseError: try again later.
+        :raises CwError: the rank is gone, silent, or refuses.
+        """
+        with self._between_operations(tree_stores(self._state_dir)[rank.tree]) as pids:
+            if rank.pid not in pids:  # another user's process may have its number by now
+                raise plugin_control.PluginSilentError(pid=rank.pid, why="it has ended")
+            _ask(rank.pid, "mirror", _PINNING, descriptors)
+
+    @contextmanager
+    def _between_operations(self, store: JobStore) -> Iterator[set[int]]:
+        """Keep an operation from beginning, and yield the tree's processes."""
+        check = check_lock_path(store.lock_path(self._job))
+        with self._one_at_a_time:
+            try:
+                with flocked(check, fcntl.LOCK_EX | fcntl.LOCK_NB, os.O_RDWR | os.O_CREAT):
+                    self._give_way(store)
+                    yield {member.pid for member in trees.find(store.running(self._job).root_pid).living}
+            except BlockingIOError as error:
+                raise TreeInUseError from error
+
+    def _give_way(self, store: JobStore) -> None:
+        lock = store.lock_path(self._job)
+        if lock_is_held(lock) or lock.with_name(PREPARED_FILE).exists():
+            raise TreeInUseError

@@ -1,0 +1,60 @@
+"""Says whether the versions of a tree's ranks are on another node, for `ps`.
+
+The ranks are the job's and may say anything, so the mirror's process must confirm them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.node.mirror import folders
+from cw_snapshot.coordinator.node.mirror.live_files import HOLDER, LINKS, LOG, LinkStates, process_runs
+from cw_snapshot.coordinator.node.mirror.ranks import RankMirrorStatus, ask_status
+from cw_snapshot.coordinator.node.mirror.slots import used_bytes
+from cw_snapshot.coordinator.protocol.messages.mirror import MirrorStateQuestion, TreeMirrorJson
+from cw_snapshot.coordinator.records.directory import read_json
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
+from cw_snapshot.snapshot.kernel import tree as trees
+
+_NOT_SET_UP = "its mirror is not set up on this node; `cw-snapshot take` sets it up"
+
+
+def answer(_node: str, settings: Settings, question: MirrorStateQuestion) -> TreeMirrorJson:
+    job = question["job"]
+    store = user_tree_store(settings.state_dir, question["tree"], ordinary_uid(question.get("who", {})))
+    told = (ask_status(member.pid) for member in trees.find(store.running(job).root_pid).living)
+    return tree_mirror(settings.state_dir, job, {one.rank: one for one in told if one})
+
+
+def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]) -> TreeMirrorJson:
+    """Return the state of a tree's mirror, given what its ranks say."""
+    live = folders.live_folder(state_dir, job)
+    holder = read_json(live / HOLDER) if live else None
+    problem = _NOT_SET_UP
+    with suppress(FileNotFoundError):  # just taken away
+        problem = _problem(live, ranks) if live and holder else _NOT_SET_UP
+    return {
+        "problem": problem,
+        "holder": holder["node"] if holder else "",
+        "slot_bytes": sum(one.slot_bytes for one in ranks.values()),
+        "used_bytes": used_bytes(live.parent) if live else 0,
+        "every": max((one.every for one in ranks.values()), default=0),
+        "most_again": max((one.most_again for one in ranks.values()), default=0),
+        "stall_s": max((one.stall_s for one in ranks.values()), default=0.0),
+    }
+
+
+def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
+    if not process_runs(live):
+        return f"the mirror's process has ended, and is not back yet; see {live / LOG}"
+    links: LinkStates = read_json(live / LINKS) or {"held": [], "problems": {}}
+    causes = [
+        *(links["problems"].get(str(rank)) for rank in ranks),
+        *(f"rank {rank}: {one.problem}" for rank, one in ranks.items() if one.problem),
+        *(f"rank {rank}: its holder has no version yet" for rank in ranks if rank not in links["held"]),
+    ]
+    return next(filter(None, causes), "" if ranks else "no rank answers")

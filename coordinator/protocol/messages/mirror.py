@@ -1,0 +1,97 @@
+"""The questions that set up a job's mirror on its nodes (docs/internals/mirror.md), and the job's label."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, NotRequired, TypedDict
+
+from cw_snapshot.coordinator.config.settings import parse_size
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
+from cw_snapshot.errors import UsageError
+
+LABEL = "same-step-mirror"
+"""The label with the bytes that a job's mirror may use on each node. Snapshots and restores keep labels."""
+_LEAST_BUDGET = 1 << 20
+
+
+def mirror_budget(labels: Mapping[str, str]) -> int:
+    """Return the bytes that a job's mirror may use on each node; 0 if the job has no mirror."""
+    text = labels.get(LABEL, "")
+    return int(text) if re.fullmatch(r"[0-9]{1,19}", text) else 0
+
+
+def with_mirror(labels: Mapping[str, str], budget: int) -> dict[str, str]:
+    """Return the labels with this budget, or without any if it is 0."""
+    others = {name: value for name, value in labels.items() if name != LABEL}
+    return {**others, LABEL: str(budget)} if budget else others
+
+
+def parse_budget(text: object) -> int:
+    """Parse a budget such as `60G`.
+
+    :raises ValueError: it is no size, or so small that its unit is probably missing.
+    """
+    if (budget := parse_size(text)) < _LEAST_BUDGET:
+        raise ValueError(f"{text!r} is less than 1M; give the memory for each node with a unit, such as 60G")
+    return budget
+
+
+def parse_mirror_option(text: str | None) -> int:
+    """Return the budget that `--mirror` gives; 0 without that option."""
+    try:
+        return 0 if text is None else parse_budget(text)
+    except ValueError as error:
+        raise UsageError(what=f"--mirror: {error}") from error
+
+
+class OpenMirrorQuestion(JobQuestion):
+    budget: int
+    placement: str
+    """Changes when the node's slots become useless: with the incarnation, its ranks, or those it holds."""
+
+
+class OpenMirrorAnswer(TypedDict):
+    port: int
+    key: str
+    """Hexadecimal. It authenticates and encrypts the connections to that port."""
+
+
+class HolderJson(OpenMirrorAnswer):
+    node: str
+    host: str
+
+
+class HolderQuestion(JobQuestion):
+    holder: HolderJson
+
+
+class CloseMirrorQuestion(JobQuestion):
+    for_good: bool
+    """The job was stopped, so the slots that a rescue has taken are deleted too."""
+
+
+class MirrorStateQuestion(TreeQuestion):
+    who: NotRequired[Mapping[str, Any]]
+    """The caller. The agent sets this."""
+
+
+class TreeMirrorJson(TypedDict):
+    """The state of one tree's mirror."""
+
+    problem: str
+    """Why a rank's version may not be on another node; empty if each one's is."""
+    holder: str
+    slot_bytes: int
+    """The size of one version of each of the tree's ranks."""
+    used_bytes: int
+    """The size of all the job's slots on the node."""
+    every: int
+    most_again: int
+    stall_s: float
+
+
+OPEN_MIRROR = Topic[OpenMirrorQuestion, OpenMirrorAnswer]("mirror-open")
+SET_HOLDER = Topic[HolderQuestion, NoAnswer]("mirror-holder")
+MIRROR_STATE = Topic[MirrorStateQuestion, TreeMirrorJson]("mirror-state")
+CLOSE_MIRROR = Topic[CloseMirrorQuestion, NoAnswer]("mirror-close")
