@@ -13,9 +13,9 @@ from typing import Any, Callable
 
 import torch
 
-from .glue import is_running_value
 from .deepspeed_zero import DeepSpeedPatches
 from .frameworks import prepare_step
+from .glue import is_running_value
 from .hook import STEP, RankHook
 from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD
