@@ -135,11 +135,8 @@ class SameStepRecovery:
         for node, tree in survivors:
             trees.setdefault(node, []).append(tree)
         try:
-            wanted = {
-                n: asked.RescueQuestion(job=job, number=number, trees=trees.get(n, [])) for n in self._awake
-            }
-            answers = self._ask(asked.RESCUE, wanted, _STOPPING)
-            self._kept = kept = _choose(answers, trees, number, snapshot)
+            answers, made = self._stop_and_plan(trees, number, snapshot)
+            self._kept = kept = _choose(answers, trees, made, snapshot)
             told = {node: one for node, one in answers.items() if not isinstance(one, CwError)}
             self._read_excerpts = {node for node, one in told.items() if "excerpts" in one}
             for node, answer in told.items():
@@ -155,6 +152,29 @@ class SameStepRecovery:
             self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
+
+    def _stop_and_plan(
+        self, trees: Mapping[str, list[int]], number: int, snapshot: str
+    ) -> tuple[dict[str, RescueAnswer | CwError], StoredReplayPlan | Exception]:
+        """Return the nodes' answers to a rescue, and the plan that they allow or why there is none.
+
+        Digests show which ranks are whole replicas. Only if that gives no plan does this process need the
+        fingerprint of each parameter of each rank.
+        """
+        for digests in (True, False):
+            wanted = {
+                node: asked.RescueQuestion(
+                    job=self._job, number=number, trees=trees.get(node, []), digests=digests
+                )
+                for node in self._awake
+            }
+            answers = self._ask(asked.RESCUE, wanted, _STOPPING)
+            told = [one for one in answers.values() if not isinstance(one, CwError)]
+            made = _new_plan(told, number, snapshot)
+            is_final = not any(one["reports"] for one in told)
+            if is_final or not (isinstance(made, Exception) or made["plan"]["sources"]):
+                break
+        return answers, made
 
     def _save(self, told: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
         """Have the donors write their tensors, or the nodes link the mirror's slots."""
@@ -378,25 +398,31 @@ def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[Store
     ]
 
 
+def _new_plan(told: Sequence[RescueAnswer], number: int, snapshot: str) -> StoredReplayPlan | Exception:
+    """Return the plan that the survivors' reports and the mirror's versions allow, or why there is none."""
+    if not (reports := [one for answer in told for one in answer["reports"]]):
+        return RollbackNeededError("no rank survived whose state could be saved")
+    try:
+        plan = make_plan(reports, {Stamp(*one) for answer in told for one in answer.get("versions", ())})
+        newest = max(int(one["step"]) for one in reports)
+    except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
+        return error
+    return StoredReplayPlan(number=number, snapshot=snapshot, plan=plan, newest_step=newest)
+
+
 def _choose(
-    answers: Mapping[str, RescueAnswer | CwError], survivors: Collection[str], number: int, snapshot: str
+    answers: Mapping[str, RescueAnswer | CwError],
+    survivors: Collection[str],
+    made: StoredReplayPlan | Exception,
+    snapshot: str,
 ) -> StoredReplayPlan:
-    """Return the plan that reaches furthest: a new one, or that of a recovery which did not finish."""
+    """Return the plan that reaches furthest: the new one, or that of a recovery which did not finish."""
     told = [one for one in answers.values() if not isinstance(one, CwError)]
     plans = _earlier_plans(told, snapshot)
-    problems = [why for answer in told for why in answer["problems"]]
-    problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
-    try:
-        if not (reports := [one for answer in told for one in answer["reports"]]):
-            raise RollbackNeededError("no rank survived whose state could be saved")
-        versions = {Stamp(*one) for answer in told for one in answer.get("versions", ())}
-        newest = max(int(one["step"]) for one in reports)
-        plans.append(
-            StoredReplayPlan(
-                number=number, snapshot=snapshot, plan=make_plan(reports, versions), newest_step=newest
-            )
-        )
-    except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
-        if not plans:
-            raise RollbackNeededError("; ".join([str(error), *problems[:1]])[:1000]) from error
+    if not isinstance(made, Exception):
+        plans.append(made)
+    elif not plans:
+        problems = [why for answer in told for why in answer["problems"]]
+        problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
+        raise RollbackNeededError("; ".join([str(made), *problems[:1]])[:1000]) from made
     return max(plans, key=lambda one: one["plan"]["target"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import timedelta
@@ -128,6 +129,8 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
             check(report, RescueReport, "Its report")
             mirrored = int(report["mirrored"]["rank"])
             (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored}")
+            if question.get("digests"):
+                _digest_fingerprints(cast(RescueReport, report))
             answer["reports"].append(cast(RescueReport, report))
         except (CwError, OSError, KeyError, TypeError, ValueError) as error:
             answer["problems"].append(f"rank {rank.rank} could not be rescued: {error}")
@@ -141,6 +144,14 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
             list(threads.map(one, ranks, [fit] * len(ranks)))
     answer["versions"] = [slot.stamp for slot in take_away(settings.state_dir, job, question["number"])]
     return answer
+
+
+def _digest_fingerprints(report: RescueReport) -> None:
+    for summary in (report["own"], report["mirrored"]):
+        summary["fingerprints"] = [
+            (step, [int.from_bytes(hashlib.blake2b(repr(prints).encode(), digest_size=16).digest())])
+            for step, prints in summary["fingerprints"]
+        ]
 
 
 def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:

@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.node.same_step.files import RescueFolder
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
+from cw_snapshot.same_step.mirror.slot import read_stamp
 
 _FRAME_BYTES = 4 << 20
 _STREAMS = 16
@@ -116,12 +117,15 @@ def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
             connection.send(0, json.dumps(entry_bounds(file), separators=(",", ":")).encode())
             return
         at, end = _SPAN.unpack_from(request) if kind == _RANGE else (0, size)
+        stamp = read_stamp(file.fileno())
         file.seek(at)
         buffer = memoryview(bytearray(min(end - at, _FRAME_BYTES)))
         while count := file.readinto(buffer[: end - at]):
             connection.send(0, buffer[:count])
             at += count
-        connection.send(0, b"")
+        # A slot has no checksums. Only an unchanged stamp shows that nobody has written to it meanwhile.
+        if read_stamp(file.fileno()) == stamp:
+            connection.send(0, b"")
 
 
 def divide(bounds: Mapping[Address, Sequence[int]]) -> _CopyLayout:

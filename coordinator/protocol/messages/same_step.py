@@ -79,6 +79,8 @@ class RescueQuestion(JobQuestion):
     """Names this rescue, and the plan that is made of it."""
     trees: list[int]
     """The trees that run here."""
+    digests: NotRequired[bool]
+    """Whether the reports may have one digest in place of each step's fingerprints."""
 
 
 class RankPart(TypedDict):
@@ -89,7 +91,7 @@ class RankPart(TypedDict):
     sources: list[int]
     """The group that supplies each parameter; empty if its own group supplies all."""
     token: NotRequired[int]
-    """That of its version, in a plan from the mirror."""
+    """The token of its version, in a plan from the mirror."""
 
 
 class StoredReplayPlan(TypedDict):
