@@ -25,10 +25,12 @@ class RankComparison:
     :param file: gets a line of JSON with the step and the checksums.
     :param hold: report the first step at which all ranks have this request, and then stand still, to be
         rescued there. Otherwise report the last step that a replay skips.
+    :param at_version: hold only at a step of which the mirror makes a version.
     """
 
-    def __init__(self, number: int, file: IO[bytes], *, hold: bool) -> None:
+    def __init__(self, number: int, file: IO[bytes], *, hold: bool, at_version: bool = False) -> None:
         self.number, self._file, self.hold = number, file, hold
+        self.at_version = at_version
 
     def report(self, hook: RankHook) -> None:
         """Write the checksums. Call it at the end of a step."""

@@ -142,11 +142,13 @@ class RankControl:
         digest = hashlib.blake2b(repr(prints).encode(), digest_size=16).hexdigest()
         return {"group": digest, **({"prints": prints, "names": self.hook.state.names()} if whole else {})}
 
-    def on_compare(self, files: list[IO[bytes]], number: int, hold: bool) -> dict[str, Any]:
+    def on_compare(
+        self, files: list[IO[bytes]], number: int, hold: bool, at_version: bool = False
+    ) -> dict[str, Any]:
         from .comparison import RankComparison
 
         assert self.hook is not None
-        self.hook.comparison = RankComparison(number, *files, hold=hold)
+        self.hook.comparison = RankComparison(number, *files, hold=hold, at_version=at_version)
         return {}
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:

@@ -59,6 +59,7 @@ class RunningComparison(Protocol):
 
     number: int
     hold: bool
+    at_version: bool
 
     def report(self, hook: RankHook) -> None: ...
 
@@ -221,6 +222,13 @@ class RankHook:
             gate.mirror_vote = (
                 self.mirror.vote() if self.mirror and self._may_be_target(record, position) else NOT_READY
             )
+            if (
+                not self.replay
+                and self.comparison
+                and self.comparison.at_version
+                and gate.mirror_vote == NOT_READY
+            ):
+                request = None
             self.state.await_copy()
             voted = gate.pass_through(log.step, record, request.number if request else 0, position)
             if gate.off and not log.ban:
