@@ -6,7 +6,6 @@ import json
 import secrets
 import subprocess
 import sys
-from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -92,14 +91,13 @@ def restore_on_lab(
     return [tree_store(_FOLDER / "nodes" / node, number) for number, node in enumerate(nodes)], changed
 
 
-def replay_on_lab(
-    commit: Commit, repository: Repository, settings: Settings, stores: Sequence[JobStore]
-) -> SameStepReport:
+def replay_on_lab(commit: Commit, repository: Repository, settings: Settings) -> SameStepReport:
     """Try a same-step recovery of the job that :func:`restore_on_lab` has restored."""
     job = JobRecords(settings.state_dir).cluster.find(commit.ref.job)
     assert job is not None
     again = partial(_restore_on, job.nodes, commit, repository, settings)
-    return check_replay(job, Cluster.load(_FOLDER / "cluster.json"), stores, again)
+    state_dirs = [_FOLDER / "nodes" / node for node in job.nodes]
+    return check_replay(job, Cluster.load(_FOLDER / "cluster.json"), state_dirs, again)
 
 
 def _restore_on(nodes: list[str], commit: Commit, repository: Repository, settings: Settings) -> list[str]:

@@ -11,22 +11,27 @@ import os
 import secrets
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
 from typing import IO, Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.host.signals import raise_if_interrupted
+from cw_snapshot.coordinator.node.mirror.folders import drop_live, whole_slots
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import JobStore
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery, SameStepReport
 from cw_snapshot.snapshot.kernel import tree as trees
 
 _STEP_LIMIT = timedelta(minutes=10)
+_COPY_LIMIT = timedelta(minutes=5)
+"""Less than the ranks stand still."""
 _POLL_SECONDS = 0.1
 _MOST_REPORT_BYTES = 64 << 20
 
@@ -40,19 +45,24 @@ class DrilledReplay(SameStepReport):
 
 
 def check_replay(
-    job: ClusterJob, cluster: Cluster, stores: Sequence[JobStore], restore: Callable[[], object]
+    job: ClusterJob, cluster: Cluster, state_dirs: Sequence[Path], restore: Callable[[], object]
 ) -> SameStepReport:
     """Do what `recover` would do. The report has no skipped steps if that would be a rollback, or if the
     replay differs from the undisturbed copy.
 
-    :param stores: the job records of each tree.
+    :param state_dirs: that of each tree's node.
     :param restore: restores the drill's snapshot again, on the same nodes.
     """
+    stores = [tree_store(folder, tree) for tree, folder in enumerate(state_dirs)]
     with ExitStack() as files:
-        undisturbed = _ask_for_checksums(job.id, stores, files, hold=True)
+        mirrored = any(whole_slots(one, job.id) for one in state_dirs)
+        undisturbed = _ask_for_checksums(job.id, stores, files, hold=True, at_version=mirrored)
         if not _await_checksums(job.id, stores, undisturbed):
             return DrilledReplay(reason="the job has made no further step")
+        if mirrored and not _await_copies(job.id, state_dirs, undisturbed):
+            return DrilledReplay(reason="the mirror has not copied the last step's state to other nodes")
         stop(stores[-1], job.id, timedelta())
+        drop_live(state_dirs[-1], job.id)  # a node's memory dies with it
         replay = SameStepRecovery(job.id, cluster, job.nodes)
         replay.report = report = DrilledReplay()
         replay.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
@@ -103,16 +113,17 @@ def _ranks(job: str, stores: Sequence[JobStore]) -> list[HookedRank]:
 
 
 def _ask_for_checksums(
-    job: str, stores: Sequence[JobStore], files: ExitStack, *, hold: bool
+    job: str, stores: Sequence[JobStore], files: ExitStack, *, hold: bool, at_version: bool = False
 ) -> dict[int, IO[bytes]]:
     """Return the file into which each rank will write them. There are none if a hook can't or is off."""
     ranks, number = _ranks(job, stores), secrets.randbits(48) + 1
     if any(one.mirrors is None or one.obstacle for one in ranks):
         return {}
     asked: dict[int, IO[bytes]] = {}
+    options: dict[str, Any] = {"at_version": True} if at_version else {}  # older hooks would refuse it
     for one in ranks:
         asked[one.rank] = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        ask_hook(one.pid, "compare", [asked[one.rank]], number=number, hold=hold)
+        ask_hook(one.pid, "compare", [asked[one.rank]], number=number, hold=hold, **options)
     return asked
 
 
@@ -124,6 +135,19 @@ def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[b
             return False
         time.sleep(_POLL_SECONDS)
     return True
+
+
+def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[bytes]]) -> bool:
+    """Wait until the version after the step at which the ranks stand still is on two nodes for each rank."""
+    wanted = [(rank, _read(file)["step"]) for rank, file in files.items()]
+    deadline = time.monotonic() + _COPY_LIMIT.total_seconds()
+    while time.monotonic() < deadline:
+        copies = Counter(slot.stamp[:2] for folder in state_dirs for slot in whole_slots(folder, job))
+        if all(copies[version] > 1 for version in wanted):
+            return True
+        raise_if_interrupted()
+        time.sleep(_POLL_SECONDS)
+    return False
 
 
 def _read(file: IO[bytes] | None) -> dict[str, Any]:

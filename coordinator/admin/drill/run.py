@@ -222,7 +222,7 @@ def _drill(
                 shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
         raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
     if same_step:
-        report.same_step = asdict(replay_on_lab(commit, repository, inside, stores))
+        report.same_step = asdict(replay_on_lab(commit, repository, inside))
     for store in stores:
         with suppress(OSError):
             os.kill(store.find(ref.job).record.init, signal.SIGKILL)
