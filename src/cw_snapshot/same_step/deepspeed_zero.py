@@ -27,6 +27,8 @@ from .state.watch import SCALARS
 _CHECK_EVERY = 64
 _MOST_DEPTH = 5
 _NORM = "_global_grad_norm"
+_WITHOUT_EFFECT = ("timers", "_backward_hook_state")
+"""The first only serves the log. The first backward pass after a forward pass resets the second."""
 
 
 class RegionPatches(Protocol):
@@ -137,8 +139,8 @@ class DeepSpeedPatches:
 
         A replay leaves them as they are. Other versions and options of DeepSpeed may count in them.
         """
-        journaled = {*_scalars(zero), "loss_scaler", "timers"}
-        parts = ((name, one) for name, one in vars(zero).items() if name not in journaled)
+        left_out = {*_scalars(zero), "loss_scaler", *_WITHOUT_EFFECT}
+        parts = ((name, one) for name, one in vars(zero).items() if name not in left_out)
         now = {name: list(_plain_leaves(one, {id(zero)}, _MOST_DEPTH)) for name, one in parts}
         before = self._other_state.setdefault(id(zero), now)
         if name := next((name for name, leaves in now.items() if before.get(name) != leaves), ""):
