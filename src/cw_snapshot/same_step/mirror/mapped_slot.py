@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -23,6 +24,8 @@ _LIBC.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 _MAP_POPULATE = 0x8000
 _OFFSET_BYTES = 24
 """Room for one entry's offset as JSON."""
+_MOST_THREADS = 4
+_BYTES_FOR_A_THREAD = 64 << 20
 
 
 def bytes_needed(entries: Sequence[SavedEntry]) -> int:
@@ -45,6 +48,7 @@ class MappedSlot:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         # A child must not have the slot: a take would find it there after the rank has detached.
         _LIBC.madvise(self._address, self.size, mmap.MADV_DONTFORK)
+        self._helpers: list[threading.Thread] = []
         self._gpu = gpu if gpu is not None and devices.pin(self._address, self.size, gpu) else None
 
     @property
@@ -60,10 +64,12 @@ class MappedSlot:
 
     def fill(self, entries: Sequence[SavedEntry]) -> None:
         """Clear the stamp, and copy the entries. Copies from a GPU are only queued on the current stream."""
+        self._await_helpers()
         self.set_stamp(None)
         # This tensor must not last: the hook would take it for one of the script's.
         memory = torch.frombuffer(marks.memory_at(self._address, self.size), dtype=torch.uint8)
         offsets = []
+        on_host = []
         offset = BODY_OFFSET
         for entry in entries:
             offsets.append(offset)
@@ -71,12 +77,40 @@ class MappedSlot:
             offset += len(entry.header)
             for tensor in entry.tensors:
                 source = marks.as_bytes(tensor)
-                memory[offset : offset + len(source)].copy_(source, non_blocking=self.is_pinned)
+                if devices.on_host(source):
+                    on_host.append((offset, source))
+                else:
+                    memory[offset : offset + len(source)].copy_(source, non_blocking=self.is_pinned)
                 offset += len(source)
+        self._copy_from_host(on_host)
         trailer = offsets_trailer(offsets)
         self._put(self.size - len(trailer), trailer)
 
+    def _copy_from_host(self, placed: Sequence[tuple[int, Any]]) -> None:
+        """Copy tensors to their offsets. The rank stands still for this, so large states get several threads."""
+        moves = [(len(source), offset, source.data_ptr(), source) for offset, source in placed]
+        remaining = iter(sorted(moves, key=lambda move: -move[0]))  # so that the threads end together
+
+        def copy() -> None:
+            for size, offset, address, _ in remaining:
+                ctypes.memmove(self._address + offset, address, size)
+
+        worthwhile = sum(move[0] for move in moves) // _BYTES_FOR_A_THREAD
+        for _ in range(1, min(worthwhile, _MOST_THREADS, len(os.sched_getaffinity(0)))):
+            helper = threading.Thread(target=copy, name="cw-mirror", daemon=True)
+            helper.start()
+            self._helpers.append(helper)
+        copy()
+        self._await_helpers()
+
+    def _await_helpers(self) -> None:
+        """Also for those that a signal handler's exception has left running."""
+        for helper in self._helpers:
+            helper.join()
+        self._helpers = []
+
     def close(self) -> None:
+        self._await_helpers()
         if self._gpu is not None:
             devices.unpin(self._address, self._gpu)
         _LIBC.munmap(self._address, self.size)

@@ -29,6 +29,8 @@ _SPARE_BYTES = 1 << 16
 """For counters whose pickles grow."""
 _RECENT = 8
 """The number of versions that the reported costs are taken from."""
+_STOP_SECONDS = 2
+"""How long a rescue waits for a version that is being made."""
 
 
 def is_wanted() -> bool:
@@ -103,15 +105,23 @@ class RankMirror:
             slot.close()
 
     def stop(self) -> None:
-        """Make no more versions, so that a recovery can choose among those that exist."""
-        with self._lock:
-            self._stopped = True
-            self._await_copy()
+        """Make no more versions, so that a recovery can choose among those that exist.
+
+        A GPU's copy may be queued behind a collective with the dead rank. Its slot then never gets a stamp.
+        """
+        self._stopped = True
+        if self._lock.acquire(timeout=_STOP_SECONDS):
+            self._lock.release()
+            self._await_copy(_STOP_SECONDS)
 
     def vote(self) -> int:
         """Return the step of the newest version if that is on a second node, 0 if there is no version, and
-        otherwise `NOT_READY`.
+        otherwise `NOT_READY`. This waits for a GPU's copy, as the update after the vote must.
         """
+        if self._copy and self._copy.is_alive():
+            begun = time.perf_counter()
+            self._await_copy()
+            self._stalls[-1] += time.perf_counter() - begun
         with self._lock:
             self._read_channel()
             newest = max(filter(None, self._made), key=lambda stamp: stamp.step, default=None)
@@ -177,24 +187,25 @@ class RankMirror:
             self._state.copied = copied
             if copied and overlap:
                 self._copy = threading.Thread(
-                    target=self._finish, args=[number, stamp, copied], name="cw-mirror", daemon=True
+                    target=self._finish, args=[number, stamp, copied, tensors], name="cw-mirror", daemon=True
                 )
                 self._copy.start()
             else:
-                self._finish(number, stamp, copied)
+                self._finish(number, stamp, copied, tensors)
         self._error = ""
         self._saved_steps.append(stamp.step)
         self._stalls.append(time.perf_counter() - begun)
 
-    def _finish(self, number: int, stamp: Stamp, copied: Sequence[Any]) -> None:
+    def _finish(self, number: int, stamp: Stamp, copied: Sequence[Any], _tensors: Sequence[Any]) -> None:
+        """:param _tensors: are kept until the copy ends, or the script's stream could reuse their memory."""
         for event in copied:
             event.synchronize()
         self._slots[number].set_stamp(stamp)
         self._announce(number)
 
-    def _await_copy(self) -> None:
+    def _await_copy(self, seconds: float | None = None) -> None:
         if self._copy:
-            self._copy.join()
+            self._copy.join(seconds)
 
     def _ask_for(self, needed: int) -> None:
         self._slot_bytes = -(-(needed + _SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE

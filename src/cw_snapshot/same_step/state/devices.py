@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -115,12 +116,20 @@ def own_streams(tensors: Sequence[Any], after: Sequence[Any]) -> Iterator[None]:
         wait_for_streams(tensors)
 
 
+@cache
+def copy_stream(device: Any) -> Any:
+    """Return the stream for the mirror's copies. torch hands out the streams of a small pool in turn, so a
+    new one for each copy would soon be NCCL's or FSDP's, and would hold up the forward pass.
+    """
+    return torch.cuda.Stream(device)
+
+
 @contextmanager
 def copying(tensors: Sequence[Any]) -> Iterator[list[Any]]:
-    """Read these tensors on new streams, after all that is queued for them. Afterwards the yielded list has
+    """Read these tensors on other streams, after all that is queued for them. Afterwards the yielded list has
     the events that follow those reads.
     """
-    streams = {device: torch.cuda.Stream(device) for device in _gpus(tensors)}
+    streams = {device: copy_stream(device) for device in _gpus(tensors)}
     events: list[Any] = []
     with ExitStack() as stack:
         for device, stream in streams.items():
