@@ -37,7 +37,8 @@ add_subdirectory(native/standby)
 add_subdirectory(native/storage)
 
 # `gpu-check` runs the same-step hook's own trial, in the user's Python.
-install(FILES tests/same_step/trial.py tests/same_step/training.py DESTINATION cw_snapshot/native/same-step-trial)
+install(FILES tests/same_step/trial.py tests/same_step/trial_mirror.py tests/same_step/training.py
+        DESTINATION cw_snapshot/native/same-step-trial)
 
 # Of what a release links in or ships (packaging/wheels.py).
 if(CW_LICENCES)

@@ -8,9 +8,11 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.admin.gpu_check import replay
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
 from tests.support import real_nccl
@@ -67,16 +69,39 @@ def test_the_real_nccls_error_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
     assert step["verdict"] == "ok", step["why"]
 
 
-@real_nccl.needed
-@pytest.mark.slow
-def test_a_checkpoint_of_gpu_tensors(cuda_torch: dict[str, str]) -> None:
+def python_with(cuda_torch: dict[str, str]) -> Path:
+    """Return a Python with torch's CUDA build, over the stand-in."""
     Path("torch.py").unlink()
     python = Path("python").absolute()
     python.write_text(
         f'#!/bin/sh\nexec env {shlex.join(map("=".join, cuda_torch.items()))} {sys.executable} "$@"'
     )
     python.chmod(0o755)
-    steps = check("--only=checkpoint", "--python", python)
+    return python
+
+
+@pytest.mark.slow
+def test_a_replay_from_the_mirror() -> None:
+    Path("torch.py").unlink()  # the real one, on CPUs
+    steps = check("--only=mirror", "--python", sys.executable)
+    assert not judged(steps, "FAILED")
+    assert min(steps["mirror: replay on CPUs"]["facts"]["skipped_steps"]) > 5
+
+
+@real_nccl.needed
+@pytest.mark.slow
+def test_the_mirrors_copies_from_a_gpu(cuda_torch: dict[str, str], tmp_path: Path) -> None:
+    """Only this step of its group: a training needs kernels, which the stand-in lacks."""
+    facts: dict[str, Any] = {}
+    replay.copy_versions(str(python_with(cuda_torch)), 16, tmp_path / "evidence", facts)
+    assert facts["version_bytes"] == 16 << 20
+    assert facts["copy_gb_s"] > 0
+
+
+@real_nccl.needed
+@pytest.mark.slow
+def test_a_checkpoint_of_gpu_tensors(cuda_torch: dict[str, str]) -> None:
+    steps = check("--only=checkpoint", "--python", python_with(cuda_torch))
     assert judged(steps, "ok").keys() == steps.keys()
     assert "checkpoint: saved beside the GPU's work" in steps
 

@@ -56,6 +56,7 @@ QUESTIONS = {
     "graph": GpuQuestion("stacks", "CUDA graphs without NCCL calls", "turn your framework's CUDA graphs off"),
     "between-steps": GpuQuestion("options", "takes between steps", "start jobs without `--between-steps`"),
     "same-step": GpuQuestion("options", "recovery at the same step", "start jobs without `--same-step`"),
+    "mirror": GpuQuestion("options", "the mirror of sharded state", "start jobs without `--mirror`"),
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),

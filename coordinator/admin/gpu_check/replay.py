@@ -1,4 +1,6 @@
-"""Runs the same-step hook's own trial: a rank of a DDP training dies, and the replay must be exact."""
+"""Runs the same-step hook's own trial: a rank of a training dies, and the replay must be exact. Also runs the
+check of the mirror's copies.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,14 @@ from tempfile import TemporaryDirectory
 
 from cw_snapshot._system.native_folder import installed_native_folder
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import PROGRAMS
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 
 _TRIAL = installed_native_folder() / "same-step-trial/trial.py"
 """The build installs it there, from tests/same_step."""
+_MOST_STATE_MIB = 1536
+"""About a rank's share of 70B on 512 GPUs."""
 
 
 def _gpu_bytes() -> int:
@@ -35,12 +40,34 @@ def _offer_hook(folder: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-def run(python: str, device: str, evidence: Path, facts: Facts) -> None:
-    """:param device: `cpu` or `cuda`."""
-    log, idle = evidence / f"same-step-{device}.log", _gpu_bytes()
+def copy_versions(python: str, mib: int, evidence: Path, facts: Facts) -> None:
+    """Check and time the mirror's copies of so much state from a GPU."""
+    with TemporaryDirectory(dir=evidence.parent) as name:
+        command = [python, "-B", str(PROGRAMS / "gpu_mirror.py"), str(min(mib, _MOST_STATE_MIB))]
+        done = subprocess.run(
+            command,
+            env=_offer_hook(Path(name)),
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+        )
+    if done.returncode:
+        raise StepFailedError(done.stderr[-2000:])
+    facts.update(json.loads(done.stdout.splitlines()[-1]))
+
+
+def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: bool) -> None:
+    """
+    :param device: `cpu` or `cuda`.
+    :param mirrored: train with FSDP2 instead of DDP, so that only a version of the mirror has the lost state.
+    """
+    log = evidence / f"{'mirror' if mirrored else 'same-step'}-{device}.log"
+    habits = (["mirror", "fsdp"] if mirrored else []) + (["cuda"] if device == "cuda" else [])
+    idle = _gpu_bytes()
     facts["gpu_bytes"] = 0
     with TemporaryDirectory(dir=evidence.parent) as name, log.open("w") as errors:
-        command = [python, "-B", str(_TRIAL), name, "forward", *(["cuda"] if device == "cuda" else [])]
+        command = [python, "-B", str(_TRIAL), name, "forward", *habits]
         environment, printed = _offer_hook(Path(name)), Path(name, "printed")
         with (
             printed.open("w") as out,

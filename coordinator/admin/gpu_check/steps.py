@@ -3,9 +3,9 @@
 Beyond their titles in questions.py: `gpu` also measures pinned and pageable copies, and the driver's calls
 alone with up to 16 GiB. `workers` checks that forked children see their parent's pinned memory, also after a
 restore. `checkpoint` saves while the next step is queued. `torch-nccl` runs two ranks on a single GPU if need
-be. In `same-step`, a new start stands in for the restore. `nodes` restores with the nodes swapped. `migrate`
-moves rank 0's node to the last of `--nodes`, and back. `bandwidth` uses RDMA if present, or what
-CWSNAP_NET_TRANSPORT says. `other-gpu` restores in a cgroup that allows another GPU.
+be. In `same-step` and `mirror`, a new start stands in for the restore. `nodes` restores with the nodes
+swapped. `migrate` moves rank 0's node to the last of `--nodes`, and back. `bandwidth` uses RDMA if present,
+or what CWSNAP_NET_TRANSPORT says. `other-gpu` restores in a cgroup that allows another GPU.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ class DriverSteps:
             "checkpoint": self._checkpoint,
             "gpus": self._all_gpus,
             "same-step": self._same_step,
+            "mirror": self._mirror,
             "nodes": self._nodes,
             "migrate": self._migrate,
             "bandwidth": self._bandwidth,
@@ -177,11 +178,23 @@ class DriverSteps:
         command = self._job("--nccl", self._library, "--lose-peer")
         training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
         self._do("same step: NCCL's error is held, then told", partial(self._held, training), self._no_nccl)
+        self._replays("same step", mirrored=False)
+
+    def _mirror(self) -> None:
+        def copies(facts: Facts) -> None:
+            self._jobs.stop()
+            replay.copy_versions(self._runner.torch_python, self._runner.mib // 8, self._jobs.evidence, facts)
+
+        self._do("mirror: copied beside the GPU's work", copies, self._runner.no_torch)
+        self._replays("mirror", mirrored=True)
+
+    def _replays(self, title: str, *, mirrored: bool) -> None:
         python, _, gpus = printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
+        run = partial(replay.run, python, self._jobs.evidence, mirrored=mirrored)
         lacks = "" if python else f"{self._options.python} has no torch: pass --python"
-        self._do("same step: replay on CPUs", partial(replay.run, python, "cpu", self._jobs.evidence), lacks)
+        self._do(f"{title}: replay on CPUs", partial(run, device="cpu"), lacks)
         lacks = lacks or ("" if int(gpus) > 1 else "needs a torch that sees two GPUs")
-        self._do("same step: replay on GPUs", partial(replay.run, python, "cuda", self._jobs.evidence), lacks)
+        self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), lacks)
 
     def _held(self, training: Training, facts: Facts) -> None:
         self._jobs.use(training)

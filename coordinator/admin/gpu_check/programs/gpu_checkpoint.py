@@ -5,13 +5,12 @@ It only copies, so that it also runs on the stand-in for CUDA, which has no kern
 
 from __future__ import annotations
 
-import ctypes
 import sys
-import threading
 from collections.abc import Iterable
 
 import torch
 import torch.distributed.checkpoint as dcp
+from stream_gate import StreamGate  # type: ignore[import-not-found]
 
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -19,25 +18,6 @@ from cw_snapshot.torch import Reader, Writer
 from cw_snapshot.torch._saves import saves
 
 TENSORS, ELEMENTS, NAME = 16, 1 << 18, "gpu.checkpoints"
-libc = ctypes.CDLL(None)
-
-
-class StreamGate:
-    """Holds up the current stream, as a long kernel does."""
-
-    def __init__(self) -> None:
-        self.semaphore, self.opened = ctypes.create_string_buffer(64), False
-        libc.sem_init(self.semaphore, 0, 0)
-        driver = ctypes.CDLL("libcuda.so.1")
-        stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
-        assert driver.cuLaunchHostFunc(stream, libc.sem_wait, self.semaphore) == 0
-        self.timer = threading.Timer(30, self.open)
-        self.timer.start()
-
-    def open(self) -> None:
-        self.opened = True
-        self.timer.cancel()
-        libc.sem_post(self.semaphore)
 
 
 class StepNumberOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
