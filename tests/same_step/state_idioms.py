@@ -31,6 +31,8 @@ class Encoders(nn.Module):
                     key.data.mul_(0.9).add_(query.data, alpha=0.1)
                 if has("in-place"):
                     key.lerp_(query, 0.1)
+                if has("first-write") and features[0, 1] == 16:
+                    key.data.mul_(0.9)
                 if has("gather-between"):
                     dist.all_reduce(torch.ones(1))
             if has("own-data"):
@@ -78,7 +80,7 @@ def one_model():
         model.zero_grad(set_to_none=not has("zeros"))
         if has("counters"):
             optimizers[0].param_groups[0]["lr"] *= 0.9
-            values.append(optimizers[0].param_groups[0]["d"])
+            values.append(optimizers[0].param_groups[0]["d"] + optimizers[0].state["sums"]["lr"])
         if has("average"):
             pairs = zip(average.state_dict().values(), module.query.state_dict().values(), strict=True)
             averages, sources = zip(*(pair for pair in pairs if pair[0].is_floating_point()), strict=True)

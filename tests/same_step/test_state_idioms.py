@@ -64,6 +64,10 @@ def test_a_survivor_waits_before_or_within_the_write_of_a_momentum_encoder(trial
     assert skipped(trial("forward", f"{write} {wait}")) == (5, 15)
 
 
+def test_a_first_write_of_the_weights_in_the_interrupted_call_is_a_rollback(trial):
+    assert "changes the weights" in trial("forward", "first-write gather-between")["rollback"]
+
+
 def test_one_element_that_forward_writes_from_a_ranks_own_data_has_no_replica(trial):
     assert "no survivor has a replica" in trial("forward", "in-place own-data")["rollback"]
 
@@ -76,6 +80,12 @@ def test_an_average_that_only_rank_0_calls_has_replicas(trial, seed):
 
 def test_a_gan_goes_on_after_a_whole_iteration(trial):
     assert skipped(trial("optimizer", "gan"))[1] == 16
+
+
+def test_the_mirror_has_a_version_from_the_end_of_a_gans_iteration(trial):
+    outcome = trial("gate", "gan mirror")
+    assert skipped(outcome)[1] == 14
+    assert outcome["computed_again"] == 1
 
 
 @pytest.mark.parametrize(

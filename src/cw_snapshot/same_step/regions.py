@@ -50,6 +50,8 @@ class RegionRunner:
         self.may_trace = True
         """False once the script uses `torch.compile`, which would compile the tracer."""
         self._running: tuple[Any, WatchReading] | None = None
+        self._unchecked_weights: list[int] | None = None
+        """The weights' versions before a region, until its writes are checked."""
         self._lines: dict[str, str] = {}
         """The line that makes each change, by the stop's reason; "" if it was not found."""
         self._sought: dict[str, tuple[str, Any]] = {}
@@ -70,6 +72,13 @@ class RegionRunner:
             return notes
         kept = {path: one for path, one in census.items() if changed.isdisjoint(path.strip(")").split("."))}
         return [*notes, (running[0], _Interrupted(kept))]
+
+    def has_spoiled_weights(self) -> bool:
+        """Tell a rescue whether an unfinished region has written state that has no copy."""
+        before = self._unchecked_weights
+        if before is None:
+            return False
+        return not self._state.written_weights(before, self._kept.weights_written_so_far())[1]
 
     @contextmanager
     def repeated(self, module: Any, name: str, args: Any, kwargs: Any) -> Iterator[None]:
@@ -116,13 +125,15 @@ class RegionRunner:
         if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
             self._log.refuse(f"{kind} gets a tensor that was not computed, because its step was skipped")
 
-    def _check_weights(self, kind: str, before: Any) -> None:
+    def _check_weights(self, kind: str) -> None:
         """Make this step a stop if a region has touched more than the parameters' gradients."""
         log = self._log
+        before = self._unchecked_weights
         written = self._kept.take_written_weights()
         if before is not None and not self._state.has_copies_of(before, written):
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
+        self._unchecked_weights = None
         if kind == "backward" and self._state.has_other_gradients():
             log.cannot_skip("backward computes the gradient of a tensor that is not a parameter")
 
@@ -148,7 +159,9 @@ class RegionRunner:
             self._note_use_of_gradients(kind, inputs)
             users_code, versions = kind != CLIPPING, _versions(inputs)
             generators = results.random_states() if users_code else None
-            weights = state.weight_versions() if users_code and kind != SHARDED_UPDATE else None
+            self._unchecked_weights = (
+                state.weight_versions() if users_code and kind != SHARDED_UPDATE else None
+            )
             before = self.watch.read(users_code=users_code)
             if kind in self._sought and self.may_trace:
                 why, what = self._sought.pop(kind)
@@ -164,6 +177,7 @@ class RegionRunner:
         except BaseException as error:
             with log.guard:
                 self._kept.end_region()
+                self._check_weights(kind)
             if stale.tensors:  # their NaN may be the cause
                 self.require_computed(kind, stale.tensors)
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
@@ -174,7 +188,7 @@ class RegionRunner:
                 assigned, after = self.changes_since(kind, before), flatten(arguments, [])
                 if versions != _versions(inputs) or not _same_leaves(leaves, after):
                     log.cannot_skip(f"{kind} changes its input")
-                self._check_weights(kind, weights)
+                self._check_weights(kind)
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
                 if kind == CLIPPING:
                     self.require_computed(kind, stale.written())

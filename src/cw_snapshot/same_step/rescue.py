@@ -15,6 +15,7 @@ from .state.training_state import offsets_trailer
 if TYPE_CHECKING:
     from .hook import RankHook
 
+_SPOILED = "the interrupted call changes weights that no earlier call has changed"
 _UPDATE_SECONDS = 30
 _MIRRORED_UPDATE_SECONDS = 1
 """A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
@@ -49,6 +50,8 @@ class RankRescue:
             unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
         if not unusable and hook.state.replaced(only_saved=True):
             unusable = "the script has replaced the `.data` of a parameter"
+        if not unusable and hook.regions.has_spoiled_weights():
+            unusable = _SPOILED
         if not (distrust if hook.mirror else unusable) and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
                 self._unexplained = hook.kept.unexplained(of_all=True)
@@ -91,7 +94,10 @@ class RankRescue:
             raise ValueError(
                 f"the state directory has no room for {size >> 20} MiB: {error.strerror}"
             ) from None
-        file.write(offsets_trailer(hook.state.save(file)))
+        offsets = hook.state.save(file)
+        if hook.regions.has_spoiled_weights() or hook.log.unusable:  # the script's thread may still run
+            raise ValueError(hook.log.unusable or _SPOILED)
+        file.write(offsets_trailer(offsets))
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:

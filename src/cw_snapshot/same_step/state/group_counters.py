@@ -1,5 +1,7 @@
 """The scalars that an optimizer's step assigns in its `param_groups`, as schedule-free AdamW and Prodigy do.
 
+Scalars in the part of its `state` that belongs to no parameter count too.
+
 A step's record is sent before those values exist. So they are the first note of the next step, and those of a
 replay's last step are rescued with the weights.
 """
@@ -10,8 +12,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
+
 Counters = dict[tuple[int, str], Any]
-"""Values by their key and the position of their group among those of all optimizers."""
+"""Values by the position of their dict among those of all optimizers, and their key."""
 _SCALARS = (type(None), bool, int, float, str)
 
 
@@ -27,8 +31,8 @@ class GroupsBeforeStep:
             (at, key): value
             for at, (group, old) in enumerate(self._groups)
             for key, value in group.items()
-            if key not in old or old[key] is not value
             if isinstance(value, _SCALARS) and isinstance(old.get(key), _SCALARS)
+            if key not in old or old[key] is not value
         }
 
     def changed(self) -> Counters:
@@ -63,4 +67,8 @@ def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
 
 
 def _groups(optimizers: Sequence[Any]) -> list[dict[str, Any]]:
-    return [group for optimizer in optimizers for group in optimizer.param_groups]
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    for optimizer in optimizers:
+        if others := [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]:
+            groups += [optimizer.state, *(one for one in others if isinstance(one, dict))]
+    return groups

@@ -275,6 +275,11 @@ class KeptTensors:
         if self._reading is not None and (kept or marks.role_of(tensor) == "state"):
             self._note_written(tensor)
 
+    def weights_written_so_far(self) -> list[Any]:
+        """Return what `take_written_weights` would if the running region ended now."""
+        aliases = [one for one in self._aliases.copy() if one._version and marks.role_of(one) == "state"]
+        return aliases + self._written_weights
+
     def take_written_weights(self) -> list[Any]:
         """Return the weights and averages that regions have written through `.data` since the last call."""
         written, self._written_weights = self._written_weights, []

@@ -260,20 +260,28 @@ class TrainingState:
         :param before: `weight_versions` before the region.
         :param written: what it has written without a new version, or given new `.data`.
         """
+        places, had_copies = self.written_weights(before, written)
+        if not had_copies:
+            self._copies.add([self._weights[at] for at in places if at < len(self.parameters)])
+        return had_copies and all(map(self._follow_new_data, places))
+
+    def written_weights(self, before: Sequence[int], written: Sequence[Any]) -> tuple[list[int], bool]:
+        """Return the positions of the weights that a region has written, and whether all that it has written
+        has a copy. The arguments are those of `has_copies_of`.
+        """
         versions = self.weight_versions()
         if before == versions and not written:
-            return True
-        tensors, storages = set(map(id, written)), {id(marks.storage_of(one)) for one in written}
+            return [], True
+        tensors = set(map(id, written))
+        storages = {id(marks.storage_of(one)) for one in written}
         places = [
             at
             for at, (one, old, new) in enumerate(zip(self._weights, before, versions))
             if old != new or id(one) in tensors or id(self._storages[at]) in storages
         ]
         weights = [self._weights[at] for at in places]
-        had_copies = all(map(self._copies.fits, weights))
-        self._copies.add([self._weights[at] for at in places if at < len(self.parameters)])
-        explained = storages <= {id(marks.storage_of(one)) for one in weights}
-        return had_copies and explained and all(map(self._follow_new_data, places))
+        only_weights = storages <= {id(marks.storage_of(one)) for one in weights}
+        return places, only_weights and all(map(self._copies.fits, weights))
 
     def _follow_new_data(self, at: int) -> bool:
         """Accept a parameter's new storage, unless other tensors are known to share it."""
