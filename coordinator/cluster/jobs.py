@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_w
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.node.same_step.injection import zone_variables
@@ -465,10 +466,11 @@ def start(
             )
             try:
                 mirrors.set_up(record, cluster)
-            except CwError:
+            except CwError as error:
                 mirrors.close(record, nodes, cluster, for_good=False)
                 if request.needs_mirror:
                     raise
+                warn_once(f"the job starts without the mirror that its policy asks for: {error.message}")
                 request = replace(request, labels=with_mirror(request.labels, 0))
                 record = replace(record, labels=with_mirror(record.labels, 0))
             if request.user:

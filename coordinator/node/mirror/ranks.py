@@ -61,6 +61,8 @@ class RankMirrorStatus:
     every: int = 0
     most_again: int = 0
     stall_s: float = 0.0
+    has_obstacle: bool = False
+    """No step can be skipped now, so slots would be of no use."""
 
 
 def parse_status(status: Any) -> RankMirrorStatus | None:
@@ -73,7 +75,8 @@ def parse_status(status: Any) -> RankMirrorStatus | None:
         size, every, again = (int(told[name]) for name in ("slot_bytes", "every", "most_again"))
         stall = float(told["stall_s"])
         if all(0 <= count < _MOST_COUNT for count in (size, every, again)) and 0 <= stall < math.inf:
-            return RankMirrorStatus(rank, str(told["problem"])[:500], size, every, again, stall)
+            problem = str(told["problem"])[:500]
+            return RankMirrorStatus(rank, problem, size, every, again, stall, bool(status.get("obstacle")))
     return RankMirrorStatus(rank, "its hook has no mirror; the job must keep the variable CWSNAP_MIRROR")
 
 
@@ -128,7 +131,7 @@ class JobRanks:
                 with suppress(CwError, OSError, TreeInUseError), self._between_operations(store) as pids:
                     for pid in pids - attached:
                         self._give_way(store)
-                        if (status := ask_status(pid)) and status.slot_bytes:
+                        if (status := ask_status(pid)) and status.slot_bytes and not status.has_obstacle:
                             found.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
         return found
 

@@ -284,13 +284,13 @@ class _Migration:
             self._report.notes += refuse_if_waiting(job, settled)
         if settled is not None and settled.verdict is MigrationOutcome.WENT:
             self._report_after_commit(job)
-            self._report.notes += mirrors.try_to_set_up(job, self._executor.cluster)
-            mirrors.close(job, {*self._job.nodes} - {*job.nodes}, self._executor.cluster, for_good=False)
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
             self._raise_abort(job)
         if self._plan_only:
             self._report.findings += self._too_slow()
             return
+        self._report.notes += mirrors.try_to_set_up(job, self._executor.cluster)
+        mirrors.close(job, {*self._job.nodes} - {*job.nodes}, self._executor.cluster, for_good=False)
         if gpu:
             self._confirm_ranks(job)
         self._refuse_if_lost(job)
