@@ -453,7 +453,7 @@ def _resume_or_start(
         )
         with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
             record = _with_its_mirror(caller, standbys, record) if hook else record
-            mirror = mirror_budget(record.labels)
+            mirror = mirror_budget(record.labels) if hook else 0
             caller.records.cluster.save(record)
             early = all(one.connects_early for one in standbys)
             _send_decision(

@@ -6,14 +6,22 @@ from typing import get_args, get_origin
 import pytest
 
 from cw_snapshot.coordinator.node import topics as routing
-from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, prune, same_step, topics
+from cw_snapshot.coordinator.protocol.messages import (
+    checkup,
+    containers,
+    mirror,
+    probes,
+    prune,
+    same_step,
+    topics,
+)
 from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check, type_arguments
 
 
 def declared_types():
     """Return the types of question and answer for each declared topic."""
     types = {}
-    for module in (checkup, containers, probes, prune, same_step, topics):
+    for module in (checkup, containers, mirror, probes, prune, same_step, topics):
         for topic in vars(module).values():
             if isinstance(topic, topics.Topic):
                 types[topic] = type_arguments(topic)
@@ -68,7 +76,16 @@ def test_the_types_of_a_topic_can_be_checked(topic):
 
 def test_users_may_ask_only_about_their_jobs_and_the_repository():
     open_to_users = set(filter(routing.is_for_users, [*routing.ROUTES, "weather"]))
-    assert open_to_users == {"cache", "listeners", "ranks", "remove", "repository", "same-step", "sockets"}
+    assert open_to_users == {
+        "cache",
+        "listeners",
+        "mirror-state",
+        "ranks",
+        "remove",
+        "repository",
+        "same-step",
+        "sockets",
+    }
 
 
 def test_an_unknown_topic_is_refused():

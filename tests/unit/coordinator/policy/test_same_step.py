@@ -10,7 +10,7 @@ import pytest
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.obstacles import same_step_obstacles
-from cw_snapshot.coordinator.policy.jobs.starts import same_step_policy
+from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from tests.support.coordinator.runner import POLICY, World
 from tests.support.coordinator.ward import rules_with
 
@@ -41,6 +41,14 @@ def test_a_start_follows_the_file_that_a_runner_has_read_last(tmp_path: Path) ->
     assert same_step_policy(settings, "other", {}) == ""
     run_once(world, POLICY)
     assert same_step_policy(settings, "llama-1", {}) == ""
+
+
+def test_a_mirror_implies_the_hook_unless_a_policy_turns_that_off(tmp_path: Path) -> None:
+    settings = Settings(tmp_path)
+    run_once(World(tmp_path), FIRST_WINS.replace("same_step: true", "mirror: 2G"))
+    assert same_step_policy(settings, "llama-1", {}) == "models"
+    assert mirror_policy(settings, "llama-1", {}) == 2 << 30
+    assert mirror_policy(settings, "llama-1", {"kind": "fsdp"}) == 0
 
 
 @pytest.mark.parametrize("damage", ["{", "[]", '{"policies": [{"selector": {"job": 1}}]}'])
