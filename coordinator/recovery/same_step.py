@@ -131,7 +131,8 @@ class SameStepRecovery:
         :param survivors: the node and number of each tree that runs.
         :param restore_bytes: see :func:`restore_bytes_of`.
         """
-        job, number, trees = self._job, secrets.randbits(48) + 1, dict[str, list[int]]()
+        number = secrets.randbits(48) + 1
+        trees: dict[str, list[int]] = {}
         for node, tree in survivors:
             trees.setdefault(node, []).append(tree)
         try:

@@ -20,9 +20,9 @@ pytestmark = [pytest.mark.lab, pytest.mark.root]
 STEPS = 25
 
 
-def protected(engine, lab, program=TRAINING) -> Cluster:
+def protected(engine, lab, program=TRAINING, protection=("--same-step",)) -> Cluster:
     cluster = Cluster(engine, lab, program)
-    cluster.train("n1,n2", run=("--nproc-per-node", "1", "--same-step"))
+    cluster.train("n1,n2", run=("--nproc-per-node", "1", *protection))
     cluster.take("--max-pause", "60s")
     cluster.wait_steps(STEPS)
     return cluster
@@ -108,6 +108,8 @@ def test_no_step_is_lost_in_two_deaths(engine, make_lab, undisturbed_training):
         assert report["same_step"]["steps_lost"] == 0, report
         assert skipped < (skipped := report["same_step"]["skipped_steps"]) > report["redone_steps"]
         assert not rescued(cluster, "*")
+        assert report["same_step"]["network_bytes"] >= report["same_step"]["lost_state_bytes"] > 0
+        assert report["same_step"]["disk_bytes"] < report["same_step"]["lost_state_bytes"] / 10
         cluster.wait_steps(10)
     assert cluster.finish() == undisturbed_training
 
@@ -135,7 +137,7 @@ def test_without_room_for_the_rescue_it_is_a_rollback(engine, make_lab):
         if name == "python":
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
     cluster.lab.kill("n2")
-    assert "the state directory has no room" in recover(cluster)["same_step"]["reason"]
+    assert "File too large" in recover(cluster)["same_step"]["reason"]
     assert not rescued(cluster, "*")
     cluster.wait_steps(5)
 
@@ -236,3 +238,27 @@ def test_the_command_and_the_spare_die_in_the_replay(engine, make_lab, undisturb
     assert report["same_step"]["steps_lost"] == 0, report
     assert report["same_step"]["skipped_steps"] > STEPS
     assert cluster.finish() == undisturbed_training
+
+
+def mirrored(engine, lab) -> Cluster:
+    return protected(engine, lab, (*TRAINING, "--fsdp"), ("--mirror", "64MiB"))
+
+
+@pytest.mark.slow
+def test_a_second_recover_finds_the_mirrors_versions_after_the_spare_has_died(engine, make_lab):
+    cluster = mirrored(engine, make_lab(nodes=4, nics=1))
+    cluster.lab.kill("n2")
+    recover_until(cluster, lambda: "skipping" in phases(cluster))
+    cluster.lab.kill("n3")
+    replay = recover(cluster)["same_step"]
+    assert (replay["steps_lost"], replay["skipped_steps"] > 0) == (0, True), replay
+    assert replay["lost_state_bytes"] > 10 * replay["disk_bytes"]
+    cluster.wait_steps(5)
+
+
+@pytest.mark.slow
+def test_a_drill_replays_from_the_mirror(engine, make_lab):
+    mirrored(engine, make_lab(nodes=2, nics=1))
+    done = engine.run("drill", "latest:train", "--same-step", "--json")
+    assert done.code == 0, done
+    assert done.json["same_step"]["skipped_steps"] > 5 < done.json["same_step"]["compared_tensors"]

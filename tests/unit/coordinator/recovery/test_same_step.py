@@ -96,7 +96,7 @@ def running(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
         return answers
 
     monkeypatch.setattr(hook_states, "hook_states", states)
-    return astuple(hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock()))
+    return astuple(hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock()))[:3]
 
 
 def test_ready_means_that_any_node_may_die_now(monkeypatch):
