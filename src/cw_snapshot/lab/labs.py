@@ -283,9 +283,11 @@ def down(name: str) -> None:
         if _read(name) is None and not network.namespaces_of(name):
             raise LabNotFoundError(lab=name)
         _remove(name)
+    from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
     from cw_snapshot.snapshot.network.translation import remembered  # slow to import
 
     remembered.remove_ended()  # the lab's agents are gone, and can't do that
+    free_orphaned_memory()
 
 
 def find(name: str) -> Lab:
