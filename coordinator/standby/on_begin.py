@@ -489,6 +489,7 @@ def _with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: Cl
             raise
         caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
         return job
+    caller.log(f"the mirror may use {budget >> 20} MiB on each node")
     return mirrored
 
 

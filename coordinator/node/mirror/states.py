@@ -51,7 +51,7 @@ def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]
 def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
     if not process_runs(live):
         return f"the mirror's process has ended, and is not back yet; see {live / LOG}"
-    links: LinkStates = read_json(live / LINKS) or {"held": [], "problems": {}}
+    links: LinkStates = read_json(live / LINKS) or LinkStates(held=[], problems={})
     causes = [
         *(links["problems"].get(str(rank)) for rank in ranks),
         *(f"rank {rank}: {one.problem}" for rank, one in ranks.items() if one.problem),
