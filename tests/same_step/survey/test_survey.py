@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 
 from cw_snapshot.coordinator.cluster import hook_states
+from cw_snapshot.coordinator.cluster.mirror_states import MirrorState
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 HERE = Path(__file__).parent
@@ -42,7 +43,12 @@ def verdict_of_ps(told: list[dict]) -> str:
         groups = {"groups": [one], "fingerprints": {one["group"]: one}}
         answers[one["rank"]] = newest[one["rank"]] | groups | {"refusal": ""}
     job = ClusterJob("job", 1, [f"n{rank}" for rank in sorted(newest)], [], "")
-    with mock.patch.object(hook_states, "hook_states", return_value=answers):
+    problems = [one["mirror"]["problem"] for one in newest.values() if "mirror" in one]
+    mirror = MirrorState(max(problems), budget_bytes=1) if problems else None
+    with (
+        mock.patch.object(hook_states, "hook_states", return_value=answers),
+        mock.patch.object(hook_states, "mirror_state", return_value=mirror),
+    ):
         return hook_states.readiness(job, mock.Mock()).verdict
 
 
