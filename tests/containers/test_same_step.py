@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -17,6 +18,8 @@ from tests.support.containers.lost_nodes import Ranks
 from tests.support.containers.runtimes import Box
 from tests.support.engine import eventually
 from tests.support.lab.cluster import TRAINING
+from tests.support.lab.healing import Runner
+from tests.support.lab.mirror import SHARDED, await_listing, undisturbed_sharded
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(600)]
 
@@ -27,6 +30,7 @@ class Training(Ranks):
     def __init__(self, engine, lab, podman):
         super().__init__(engine, lab, podman)
         self.boxes: list[Box] = []
+        self.arguments = TRAINING[1:]
 
     def rank(self, rank: int, node: str, *options: str, **how) -> Box:
         """The image's variables come before the standby, as they do in a real image."""
@@ -38,7 +42,7 @@ class Training(Ranks):
         command = [
             python,
             "/examples/train_ddp.py",
-            *TRAINING[1:],
+            *self.arguments,
             "--out",
             "/out",
             "--slow-while",
@@ -84,6 +88,33 @@ def test_an_ordinary_users_job_loses_no_step(job, undisturbed_training):  # noqa
     assert not job.rescued("*")
     assert job.finish() == undisturbed_training
     assert [first.wait(), spare.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_a_sharded_job_with_a_policys_mirror_loses_no_step(job):
+    job.arguments = SHARDED[1:]
+    state_dir = job.on_node("n1")[1]
+    job.engine.environment["CW_SNAPSHOT_STATE_DIR"] = str(state_dir)
+    runner = Runner(job)
+    try:
+        runner.start("mirror: 64M", "on_node_loss: recover")
+        eventually("it has saved its selectors", (state_dir / "policy/starts/same-step.json").exists)
+        first, second = job.rank(0, "n1"), job.rank(1, "n2")
+        job.wait_steps(10)
+        job.snapshot()
+        spare = job.rank(2, "n3")
+        spare.await_log("waiting as a spare")
+        job.wait_steps(STEPS)
+        assert not await_listing(job.engine, "ready")["mirror"]["problem"]
+        job.power_off("n2", second)
+        first.await_log("skips to step")
+        assert eventually("it is proven", partial(replay_outcome, state_dir, "train"), 100)["steps_lost"] == 0
+        assert not await_listing(job.engine, "ready")["mirror"]["problem"], "the spare has a holder"
+        losses = job.finish()
+        assert [first.wait(), spare.wait()] == [0, 0]
+    finally:
+        runner.stop()
+    assert losses == undisturbed_sharded(job.engine, sys.executable)
 
 
 @pytest.mark.slow
