@@ -1,4 +1,6 @@
-"""What the same-step hook costs while nothing fails, and how fast a replay catches up."""
+"""What the same-step hook costs while nothing fails, how fast a replay catches up, what the mirror costs, and
+how many bytes a rescue moves.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,13 @@ from typing import NamedTuple
 import torch
 import transformers.models.gpt2.modeling_gpt2  # noqa: F401 - once, for all ranks
 
-from benchmarks.report import Report, Row, against, arguments, at_most
+from benchmarks import same_step_mirror, same_step_rescue
+from benchmarks.report import Report, Row, against, at_most, options_of
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
 from tests.same_step.trial import Trial
 
 JOB = Path(__file__).absolute().parent / "jobs/language_model.py"
+PARTS = ("mirror", "rescue", "hook")
 
 
 class StepTimes(NamedTuple):
@@ -126,9 +130,8 @@ def interval(ours: Sequence[float], theirs: Sequence[float]) -> str:
     return f"95 %: {low:.3f} to {high:.3f}"
 
 
-def main() -> int:
-    options, report = arguments(__doc__ or ""), Report("same_step")
-    skipped, pairs = (20, 20) if options.quick else (200, 60)
+def measure_hook(report: Report, *, quick: bool) -> None:
+    skipped, pairs = (20, 20) if quick else (200, 60)
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         narrow = PairedTrial(folder, 200, 200, "narrow")
@@ -151,8 +154,22 @@ def main() -> int:
     report.add(at_most("hook_per_gib", (added - fixed) / gib, unit="ms", most=2, notes=f"{gib:.2f} GiB"))
     report.add(Row("skipped_step", 1e3 * mean(replayed[:-1]), "ms"))
     report.add(Row("install", replayed[-1], "s"))  # the last skipped step installs the rescued state
-    times, most = ([sum(replayed)], [skipped * mean(plain)]), None if options.quick else 0.1
+    times, most = ([sum(replayed)], [skipped * mean(plain)]), None if quick else 0.1
     report.add(against(f"catch_up_{skipped}_steps", *times, unit="s", peer="recomputing", most=most))
+
+
+def main() -> int:
+    parser = options_of(__doc__ or "")
+    parser.add_argument("--only", action="append", choices=PARTS, help="measure only this part")
+    options = parser.parse_args()
+    report = Report("same_step")
+    parts = options.only or PARTS
+    if "mirror" in parts:
+        report.rows += same_step_mirror.rows(quick=options.quick)
+    if "rescue" in parts:
+        report.rows += same_step_rescue.rows(quick=options.quick)
+    if "hook" in parts:
+        measure_hook(report, quick=options.quick)
     return report.finish(options.json)
 
 

@@ -87,7 +87,7 @@ class MappedSlot:
         self._put(self.size - len(trailer), trailer)
 
     def _copy_from_host(self, placed: Sequence[tuple[int, Any]]) -> None:
-        """Copy tensors to their offsets. The rank stands still for this, so large states get several threads."""
+        """Copy tensors to their offsets. The rank waits for this, so a large state gets several threads."""
         moves = [(len(source), offset, source.data_ptr(), source) for offset, source in placed]
         remaining = iter(sorted(moves, key=lambda move: -move[0]))  # so that the threads end together
 
