@@ -43,10 +43,10 @@ def phases(cluster):
 
 
 def saving_script(engine):
-    """The training, which saves a checkpoint when the file `save` appears."""
+    """The training, which saves a checkpoint when the file `save` appears: to an open file, so a stop."""
     script, save = engine.folder / "saving.py", engine.folder / "save"
     saving = f"if rank == 0 and os.path.exists('{save}'): "
-    saving += f"torch.save(model.state_dict(), args.out / 'weights'); os.remove('{save}')"
+    saving += f"torch.save(model.state_dict(), open(args.out / 'weights', 'wb')); os.remove('{save}')"
     script.write_text(TRAINING[0].read_text().replace("step += 1\n", f"step += 1\n{' ' * 16}{saving}\n"))
     return (script, *TRAINING[1:], "--steps", "4000")
 

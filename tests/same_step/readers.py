@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 import torch.distributed.nn.functional as differentiable
+from safetensors.torch import save_file
 from torch import nn
 
 out, has = Path(sys.argv[1]), set(sys.argv[2:]).__contains__
@@ -34,6 +35,23 @@ alone = dist.new_subgroups(1)[0] if has("subgroup") else None
 torch.manual_seed(rank)
 
 
+class Memory(nn.Module):
+    """A loss without parameters that remembers earlier batches."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("seen", torch.zeros(4, 16, 40))
+        self.calls = 0
+
+    def forward(self, features):
+        self.seen[self.calls % 4] = features.detach()
+        self.calls += 1
+        return (features - self.seen.mean(0)).square().mean()
+
+
+memory = Memory()
+
+
 def gathered(features):
     if has("gather"):
         parts = [torch.empty_like(features) for _ in range(world)]
@@ -52,6 +70,10 @@ def exchange(features, step):
     mine, zeros = features.detach() * 2, torch.zeros(features.shape)
     if has("broadcast"):
         dist.broadcast(mine := zeros if rank else mine, 0, async_op=True).wait()
+    if has("flat"):
+        dist.all_gather_into_tensor(both := torch.empty(16 * world, 40), mine)
+        dist.reduce_scatter_tensor(part := torch.empty(16, 40), both)
+        dist.all_to_all_single(mine, part)
     if has("subgroup"):
         dist.all_reduce(mine, group=alone)
     if has("uneven") and (step == 9 or has("always")):
@@ -87,8 +109,6 @@ def save(step):
         torch.save(state, folder / "part")
         (folder / "part").rename(path)
     elif has("safetensors"):
-        from safetensors.torch import save_file
-
         save_file(module.state_dict(), filename=path)
     else:
         if has("removes-first"):
@@ -108,17 +128,18 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
         features = model(torch.randn(16, 24))
         noise = torch.randn_like(features) + features.new_ones(40) if has("noise") else 0
         loss = (gathered(features + noise) - 1).square().mean()
+        loss = loss + memory(features) if has("memory") else loss
         optimizer.zero_grad()
         loss.backward()
         if has("own-reduce"):
             for work in [dist.all_reduce(one.grad, async_op=True) for one in module.parameters()]:
                 work.get_future().wait()
-        values = [loss, exchange(features, step)]
+        values = [loss.detach(), exchange(features, step)]
         if has("sample") and step % 3 == 0:
             words, kept = sample(step)
             values += words
         if has("keeps-view") and step == 9:
-            view = module[0].weight.detach().numpy()
+            view = iter([module[0].weight.detach().numpy()])  # where the watch does not look
         if has("save") and rank == 0 and step in (6, 9, 12):
             save(step)
         if has("load") and step == 11:
@@ -126,7 +147,7 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
             values.append(torch.load(folder / "last.pt")["model"]["0.weight"].sum())
         optimizer.step()
         if has("keeps-view") and step == 9:
-            values.append(view.sum())
+            values.append(next(view).sum())
             del view
         print(step, *(float(one).hex() for one in values), file=log)
     for path in sorted(folder.iterdir()):

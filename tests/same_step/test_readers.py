@@ -18,13 +18,14 @@ from tests.support.same_step.replay import skipped
     [
         ("noise gather own-reduce broadcast subgroup sample save", 5),
         slow("autograd", 5),
-        slow("functional", 5),
+        slow("functional flat", 5),
         ("uneven", 10),
         slow("crossed", 10),
         slow("sample too-much", 10),
         slow("sample written-later", 10),
         slow("sample numpy-write", 10),
-        slow("keeps-view", 11),
+        slow("keeps-view", 10),
+        slow("memory", 5),
         slow("save safetensors", 5),
         slow("save other-names", 5),
         slow("save lost", 10),
@@ -38,6 +39,20 @@ from tests.support.same_step.replay import skipped
 )
 def test_the_ranks_skip_from_the_last_step_that_is_not_proven(trial, habits, first):  # noqa: F811
     assert skipped(trial(f"backward readers.py {habits}")) == (first, 15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "first"),
+    [
+        ("sampling_trainer.py", 5),
+        # The first checkpoint is gone. Its step is computed, and the Trainer then removes the second.
+        ("sampling_trainer.py rotate", 14),
+        ("lightning_metric.py", 6),
+    ],
+)
+def test_evaluations_samples_checkpoints_and_metrics_of_frameworks(trial, script, first):  # noqa: F811
+    assert skipped(trial(f"backward {script}")) == (first, 15)
 
 
 @pytest.mark.slow

@@ -47,7 +47,7 @@ def slow(*values):
         ("forward", 5, 15),
         ("gate", 5, 15),
         ("optimizer scaler accumulate", 5, 16),
-        ("forward save", 11, 15),
+        ("forward save", 5, 15),
         ("backward workers numpy", 5, 15),
         ("backward pretend-cuda lerp large-buffers", 5, 15),
         ("glue large-buffers own-mode", 5, 15),

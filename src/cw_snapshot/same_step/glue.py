@@ -109,7 +109,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             inputs = inputs[1:]
         all_send = kind == "collective" and self.collectives.count(operator, call.args, call.keywords)
         worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
-        if worst == marks.CLEAN or kind == "wait":
+        if worst == marks.CLEAN:
             return call()
         if self.files.saver and kind in ("", "view") and not _writes_tainted(kind, call):
             self.files.note_read(inputs)
@@ -349,7 +349,7 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
         return str(operator), "collective", writes
     if "c10d" in operator.namespace:
         waits = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
-        return str(operator), "wait" if waits else "opaque", writes
+        return str(operator), "view" if waits else "opaque", writes
     return str(operator), "random" if torch.Tag.nondeterministic_seeded in operator.tags else "", writes
 
 

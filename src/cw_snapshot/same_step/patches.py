@@ -291,11 +291,14 @@ class _Patches:
         """A script may catch the error of a collective between regions, and exit."""
 
         def patched(*args: Any, **kwargs: Any) -> Any:
-            try:
+            if not (self.journals and self.in_glue):
                 return plain(*args, **kwargs)
+            try:
+                # gloo copies some results here. A replay that skips the collective has no such operator.
+                with torch._C._DisableTorchDispatch():
+                    return plain(*args, **kwargs)
             except RuntimeError as error:
-                if self.journals and self.in_glue:
-                    await_if_peer_lost(error)
+                await_if_peer_lost(error)
                 raise
 
         self._wrappers.add(patched.__code__)

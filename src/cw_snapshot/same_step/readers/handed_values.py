@@ -33,8 +33,11 @@ class HandedValues:
         self._loans: dict[int, tuple[Any, str]] = {}
         """For each array on memory that stays tainted, a weak reference and the reader's name."""
 
-    def supply(self, tensors: Sequence[Any], reader: str) -> bool:
-        """Make sure that these tainted tensors hold true values. Tell whether a replay can do so too."""
+    def supply(self, tensors: Sequence[Any], reader: str, *, compare: bool = False) -> bool:
+        """Make sure that these tainted tensors hold true values. Tell whether a replay can do so too.
+
+        :param compare: computed values must equal the first run's. A receiver's tensor may hold anything.
+        """
         log = self._log
         self._late.note(tensors, reader)
         note = log.expect(reader, reader)
@@ -44,7 +47,7 @@ class HandedValues:
         for at, tensor in enumerate(tensors):
             if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
                 # Outside of skipped steps, hollow state is installed state that is ahead of the script.
-                if note is None or not (log.skipping or marks.role_of(tensor) != "state"):
+                if note is None or (not log.skipping and marks.role_of(tensor) == "state"):
                     log.refuse(f"{reader} {NOT_COMPUTED}")
                 marks.overwrite(tensor, note[at])
         values = None
@@ -58,7 +61,7 @@ class HandedValues:
             log.cannot_skip(f"{reader} reads an expanded tensor of weights, gradients or activations")
         else:
             values = list(map(devices.values_of, tensors))
-            if note is not None and note != values:
+            if compare and note is not None and note != values:
                 log.refuse(f"{reader} gives another value than in the first run")
         log.notes.append((reader, values))
         return values is not None
@@ -68,7 +71,7 @@ class HandedValues:
         log, journaled = self._log, False
         with torch._C._DisableTorchDispatch():  # these methods copy with operators of their own
             with log.guard:
-                journaled = self.supply([tensor], reader)
+                journaled = self.supply([tensor], reader, compare=True)
             result = call()
             if journaled and hasattr(result, "dtype") and tensor.is_cpu:
                 with log.guard:

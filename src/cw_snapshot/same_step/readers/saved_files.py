@@ -161,10 +161,11 @@ class SavedFiles:
             return None
         _, size, written_ns = now.written
         try:
-            unread_ns = _age(path, written_ns)
+            unread_ns = _age(path, written_ns) if _is_local(path) else None
             *_, checksum = _checksums(path)
-            shows_reads = Path(path).stat().st_atime_ns != unread_ns and _is_local(path)
-            shows_reads &= _age(path, written_ns) < written_ns
+            # That read shows whether the file system keeps access times.
+            shows_reads = unread_ns not in (None, Path(path).stat().st_atime_ns)
+            shows_reads = shows_reads and _age(path, written_ns) < written_ns
         except OSError as error:
             log.cannot_skip(f"{saver} writes {path}, which can't be read: {error.strerror}")
             return None
