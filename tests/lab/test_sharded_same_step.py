@@ -64,7 +64,7 @@ class PacedTraining(Cluster):
         self.advance(TAKEN_AT)
         self.take("--max-pause", "120s", *options)
         while self.step < MIRRORED_AT or (status := self.status())["same_step"] != "ready":
-            assert self.step < MOST_STEPS, status
+            assert self.step < MOST_STEPS, status["same_step"]
             began = time.monotonic()
             self.advance(self.step + 1)
             seconds = time.monotonic() - began
@@ -101,5 +101,7 @@ def test_no_step_is_lost(engine, make_lab, framework, model):
 
 @pytest.mark.parametrize("job", [len(NODES) + 1], indirect=True)
 def test_no_step_is_lost_over_nccl(job):
-    program = (*job.python("calls"), JOBS / "sharded_nccl.py")
+    # The hook's folder must stay on the path.
+    with_torch = ("sh", "-c", 'PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$0" exec "$@"')
+    program = (*with_torch, job.variables.pop("PYTHONPATH"), *job.python("calls"), JOBS / "sharded_nccl.py")
     PacedTraining(job.engine, job.lab, program).survive_a_death("nccl", "--gpu")
