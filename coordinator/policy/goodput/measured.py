@@ -1,4 +1,4 @@
-"""Derives inputs of the goodput simulator from the cluster's past same-step recoveries. Pure."""
+"""Derives inputs of the goodput simulator from past same-step recoveries and from running mirrors. Pure."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from cw_snapshot._text import count_text
+from cw_snapshot.coordinator.cluster.mirror_states import MirrorState
 from cw_snapshot.coordinator.policy.goodput.examples import GoodputInput
 from cw_snapshot.coordinator.records.recovery_history import SameStepCosts
 
@@ -28,6 +29,21 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
         "same_step_rescue": _time(fmean(one.rescue_seconds for one in recoveries), mean),
         **_inputs_from_replays([one for one in recoveries if one.skipped_steps and not one.rolled_back]),
     }
+
+
+def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> dict[str, GoodputInput]:
+    """Return the inputs that the costliest of these mirrors has measured.
+
+    :param step: the seconds of a step; None if they are only assumed. A stall is then of an unknown share.
+    """
+    if not (working := [one for one in mirrors if one.every_steps and not one.problem]):
+        return {}
+    behind = max(one.most_steps_again for one in working)
+    stall = max(one.stall_seconds / one.every_steps for one in working)
+    found = {"mirror_steps": GoodputInput(str(behind), "measured", "the most that `ps` names")}
+    if step:
+        found["mirror_overhead"] = _share(stall / step, f"stalls of {stall * 1e3:.1f} ms a step, as in `ps`")
+    return found
 
 
 def _inputs_from_replays(replays: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:

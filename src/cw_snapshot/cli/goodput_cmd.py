@@ -15,7 +15,6 @@ from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.policy.goodput.examples import GoodputInput
     from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputs
     from cw_snapshot.coordinator.policy.goodput.models import StrategyResult
 
@@ -23,7 +22,7 @@ EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
 
 class NothingMeasuredError(CwError):
-    """No same-step recovery is recorded for a job that matches {jobs!r}.
+    """No job that matches {jobs!r} has a recorded same-step recovery, or a running mirror.
 
     Fix: `cw-snapshot cluster savings` lists the jobs that have been recovered. Only jobs with --same-step
     count, and only recoveries by this release. Leave out --measured to calculate with assumptions.
@@ -45,7 +44,7 @@ class NothingMeasuredError(CwError):
 @click.option(
     "--measured",
     metavar="JOBS",
-    help="Take same-step's inputs from the recorded recoveries of these jobs, such as 'llama-*'. Needs root.",
+    help="Take inputs from the recoveries and mirrors of these jobs, such as 'llama-*'. Needs root.",
 )
 @click.option("--print-inputs", is_flag=True, help="Only print the inputs, as a file to edit.")
 @click.argument("file", type=GivenPath(), required=False)
@@ -88,7 +87,7 @@ def explain_goodput(
     example = example or "fleet"
     inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
     if jobs is not None:
-        inputs = inputs.with_measured(_measure(context, jobs))
+        inputs = _with_measured(context, inputs, jobs)
     given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
     if print_inputs:
         context.answer("goodput-inputs", given, lambda: click.echo(inputs.to_yaml()))
@@ -104,16 +103,21 @@ def explain_goodput(
     context.answer("goodput", document, lambda: _print(inputs, results, best_strategies(results)))
 
 
-def _measure(context: CommandContext, jobs: str) -> dict[str, GoodputInput]:
-    from cw_snapshot.coordinator.policy.goodput.measured import inputs_from_recoveries
+def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) -> GoodputInputs:
+    from cw_snapshot.coordinator.cluster.mirror_states import mirror_state
+    from cw_snapshot.coordinator.policy.goodput.measured import inputs_from_mirrors, inputs_from_recoveries
     from cw_snapshot.coordinator.records.recovery_history import read_recoveries
     from cw_snapshot.coordinator.records.store.opening import open_store
 
-    context.store()
-    history = read_recoveries(open_store(context.settings))
-    if not (recoveries := [one.same_step for one in history if one.same_step and fnmatchcase(one.job, jobs)]):
+    running = [job for job in context.store().cluster.active() if fnmatchcase(job.id, jobs)]
+    mirrors = [state for job in running if (state := mirror_state(job, context.cluster()))]
+    history = [one for one in read_recoveries(open_store(context.settings)) if fnmatchcase(one.job, jobs)]
+    recorded = inputs_from_recoveries([one.same_step for one in history if one.same_step])
+    known = inputs.with_measured(recorded)
+    step = None if known.values["step"].origin == "assumption" else known.fleet().step
+    if not (measured := inputs_from_mirrors(mirrors, step) | recorded):
         raise NothingMeasuredError(jobs=jobs)
-    return inputs_from_recoveries(recoveries)
+    return inputs.with_measured(measured)
 
 
 def _notes(inputs: GoodputInputs) -> list[str]:

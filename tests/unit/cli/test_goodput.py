@@ -13,9 +13,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.cluster.mirror_states import MirrorState
 from cw_snapshot.coordinator.policy.goodput import models
 from cw_snapshot.coordinator.policy.goodput.examples import EXAMPLES
 from cw_snapshot.coordinator.policy.goodput.inputs import GoodputInputsError, parse_inputs
+from cw_snapshot.coordinator.policy.goodput.measured import inputs_from_mirrors
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, add_recoveries
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.recovery.accounting import same_step_costs
@@ -142,6 +144,14 @@ def test_recorded_recoveries_replace_the_assumptions(run: Run, state: Path, tmp_
     }
     assert measured("b").keys() == {"same_step_rollbacks", "snapshot_restart", "same_step_rescue"}
     assert run("goodput", "--measured", "c", "--json").json["code"] == "nothing-measured"
+
+
+def test_a_mirrors_stall_counts_only_against_a_known_step() -> None:
+    working = MirrorState("", 1, every_steps=2, most_steps_again=3, stall_seconds=0.2)
+    mirrors = [working, MirrorState("no room", 1, every_steps=1, stall_seconds=9)]
+    found = {name: one.value for name, one in inputs_from_mirrors(mirrors, 5).items()}
+    assert found == {"mirror_steps": "3", "mirror_overhead": "2.00%"}
+    assert inputs_from_mirrors(mirrors, None).keys() == {"mirror_steps"}
 
 
 def test_takes_do_not_overlap(ask: Ask) -> None:
