@@ -30,8 +30,8 @@ from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSende
 from cw_snapshot.coordinator.node.mirror.slots import SlotFiles
 from cw_snapshot.same_step.gate.step_gate import PATIENCE_VARIABLE
 from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
-from cw_snapshot.same_step.mirror.slot import Stamp
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
+from cw_snapshot.same_step.slot import Stamp
 
 JOB = Path(__file__).absolute().parent / "jobs/mirrored_rank.py"
 HOST = "127.0.0.1"

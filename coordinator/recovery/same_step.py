@@ -32,8 +32,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestio
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.mirror.slot import Stamp
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
+from cw_snapshot.same_step.slot import Stamp
 from cw_snapshot.storage.format.commit import Commit
 
 _QUICK, _STOPPING, _COPYING = timedelta(seconds=30), timedelta(minutes=2), timedelta(minutes=30)

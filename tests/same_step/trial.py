@@ -31,10 +31,10 @@ from cw_snapshot.same_step import journal, patches, waiting
 from cw_snapshot.same_step.control import RankControl
 from cw_snapshot.same_step.gate.step_gate import StepGate
 from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
-from cw_snapshot.same_step.mirror.slot import NO_STAMP, Stamp
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
+from cw_snapshot.same_step.slot import NO_STAMP, Stamp
 
 if __package__:
     from tests.same_step import trial_mirror

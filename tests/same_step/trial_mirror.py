@@ -8,7 +8,7 @@ import os
 import socket
 
 from cw_snapshot.same_step.control import RankControl
-from cw_snapshot.same_step.mirror.slot import NO_STAMP, STAMP_BYTES, read_stamp
+from cw_snapshot.same_step.slot import NO_STAMP, STAMP_BYTES, read_stamp
 
 
 class TrialAgent:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.records.directory import flocked, make_private_dir
 from cw_snapshot.coordinator.records.jobs.local import check_name
-from cw_snapshot.same_step.mirror.slot import Stamp, read_stamp
+from cw_snapshot.same_step.slot import Stamp, read_stamp
 
 SLOT_NAME = re.compile(r"(own|held)-(\d+)-[01]")
 _LINK = "mirror"

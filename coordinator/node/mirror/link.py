@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.node.mirror.folders import stamp_of_rank
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
-from cw_snapshot.same_step.mirror.slot import STAMP_BYTES, Stamp
+from cw_snapshot.same_step.slot import STAMP_BYTES, Stamp
 
 _FRAME_BYTES = 256 << 10
 """Small enough that a frame is still in the processor's cache when the next stage reads it."""

@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotF
 from cw_snapshot.coordinator.protocol.messages.mirror import HolderJson
 from cw_snapshot.coordinator.records.directory import read_json, write_json
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.mirror.slot import Stamp
+from cw_snapshot.same_step.slot import Stamp
 
 _TICK = timedelta(seconds=0.25)
 _LONGEST_PAUSE = timedelta(seconds=5)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Literal
 
 from cw_snapshot.coordinator.node.mirror import folders
-from cw_snapshot.same_step.mirror.slot import NO_STAMP, STAMP_BYTES
+from cw_snapshot.same_step.slot import NO_STAMP, STAMP_BYTES
 from cw_snapshot.snapshot.kernel import procfs
 
 _RESERVE_PARTS = 10

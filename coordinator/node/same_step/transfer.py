@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.node.same_step.files import RescueFolder
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
-from cw_snapshot.same_step.mirror.slot import read_stamp
+from cw_snapshot.same_step.slot import read_stamp
 
 _FRAME_BYTES = 4 << 20
 _STREAMS = 16

@@ -16,10 +16,10 @@ from .gate.step_gate import NOT_READY, StepGate
 from .glue import JournalingMode
 from .journal import StepRecord
 from .mirror import rank_mirror
-from .mirror.slot import Stamp
 from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
+from .slot import Stamp
 from .state import devices, marks, results
 from .state.group_counters import assign_counters
 from .state.kept import KeptTensors

@@ -10,7 +10,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple, TypedDict
 
-from .mirror.slot import Stamp
+from .slot import Stamp
 
 UNWATCHED_STEPS = 4
 """The first steps are never skipped: optimizers make their state in them, and the watch finds its objects."""

@@ -8,8 +8,8 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Callable
 
-from .mirror.slot import Stamp, read_stamp
 from .rescue import read_offsets
+from .slot import Stamp, read_stamp
 from .state import marks
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.node.mirror.folders import whole_slots
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.same_step.mirror.slot import Stamp
+from cw_snapshot.same_step.slot import Stamp
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cluster import TRAINING, by_step
 

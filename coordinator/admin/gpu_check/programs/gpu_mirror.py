@@ -19,9 +19,9 @@ import torch
 from stream_gate import StreamGate  # type: ignore[import-not-found]
 
 from cw_snapshot.same_step.mirror.rank_mirror import RankMirror
-from cw_snapshot.same_step.mirror.slot import Stamp, read_stamp
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
 from cw_snapshot.same_step.rescue import read_offsets
+from cw_snapshot.same_step.slot import Stamp, read_stamp
 from cw_snapshot.same_step.state import devices
 from cw_snapshot.same_step.state.training_state import TrainingState
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
+from ..slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, Stamp, parse_stamp
 from ..state import devices, marks
 from ..state.training_state import SavedEntry, offsets_trailer
-from .slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, Stamp, parse_stamp
 
 # Python's `mmap` would keep a descriptor open, which a loader's workers would inherit.
 _LIBC = ctypes.CDLL(None, use_errno=True)

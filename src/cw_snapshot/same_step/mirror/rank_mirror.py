@@ -19,10 +19,10 @@ from typing import Any
 
 from ..gate.step_gate import NOT_READY
 from ..plan import UNWATCHED_STEPS
+from ..slot import STAMP_BYTES, Stamp, parse_stamp
 from ..state import devices
 from ..state.training_state import TrainingState
 from .mapped_slot import MappedSlot, bytes_needed
-from .slot import STAMP_BYTES, Stamp, parse_stamp
 
 MIRROR_VARIABLE = "CWSNAP_MIRROR"
 _SPARE_BYTES = 1 << 16

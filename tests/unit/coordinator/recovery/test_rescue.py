@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
 from cw_snapshot.coordinator.recovery import same_step
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
-from cw_snapshot.same_step.mirror.slot import Stamp
+from cw_snapshot.same_step.slot import Stamp
 from cw_snapshot.snapshot.kernel import work_folder
 
 KEY = bytes(32)

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
-from cw_snapshot.same_step.mirror.slot import STAMP_BYTES, Stamp
+from cw_snapshot.same_step.slot import STAMP_BYTES, Stamp
 
 SIZE = 700_000
 KEY = bytes(range(32))
