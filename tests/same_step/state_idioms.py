@@ -59,7 +59,7 @@ class CountingSGD(torch.optim.Optimizer):
 
 def one_model():
     module = Encoders()
-    model = DistributedDataParallel(module)
+    model = DistributedDataParallel(module, broadcast_buffers=False)
     parts = [list(module.query.parameters())]
     if has("two-optimizers"):
         parts = [parts[0][:2], parts[0][2:]]
@@ -88,6 +88,11 @@ def one_model():
         if has("samples") and rank == 0 and step % 8 == 1:
             with torch.no_grad():
                 values.append(average(features).sum())
+        if has("swap") and (step == 15 or (step == 9 and not has("once"))):
+            with torch.no_grad():
+                module.query[0].weight.mul_(1.1)
+                values.append(module(features).sum())
+                module.query[0].weight.div_(1.1)
         yield values
     yield [
         *module.state_dict().values(),

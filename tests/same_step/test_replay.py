@@ -66,6 +66,8 @@ def slow(*values):
         ("optimizer swa-foreach", 5, 16),
         ("optimizer clamp", 5, 16),
         slow("forward compiled-loss", 5, 15),
+        slow("backward renorm optimizer-counter", 5, 15),
+        slow("backward hidden_state.py momentum step-hook", 5, 15),
         # One survivor has passed the gate. The donor is still in it, and finishes the step for the rescue.
         ("optimizer held scaler lerp", 5, 16),
         slow("optimizer held hsdp", 5, 16),
@@ -124,7 +126,6 @@ CALL, STEP = "logits = model(batch)", "scaler.step(optimizer)"
         ("new-optimizers", "makes new optimizers again and again", "]).step()"),
         ("by-parameter", "backward changes __main__.sums", "sums[parameter].add_"),
         ("step-hook", "the optimizer's step changes a model's buffers", STEP),
-        ("renorm", "forward changes the weights", CALL),
         ("unpicklable", "the result of forward can't be recorded", CALL),
         ("late-gradient", "a gradient after the optimizer's step", "weight.grad.norm()"),
         ("replace-data", "replaces the `.data` of a parameter", STEP),
@@ -146,7 +147,6 @@ def test_the_plan_names_what_cannot_be_skipped(trial, habit, reason, code):
     [
         ("fsdp", "Linear.weight is sharded over all ranks"),
         ("zero", "ZeroRedundancyOptimizer shards"),
-        ("optimizer-counter", "AdamW.state['k'] belongs to no parameter"),
     ],
 )
 def test_a_state_that_cannot_be_rescued_is_told_in_the_first_step(trial, habit, reason):
@@ -177,8 +177,6 @@ def test_a_replay_that_would_be_wrong_is_refused(trial, habit, reason):
 @pytest.mark.parametrize(
     ("habit", "reason"),
     [
-        ("step-hook", "the optimizer's step changes a kept tensor of shape [400]"),
-        ("momentum", "forward changes the weights"),
         ("add_through_data", "forward changes a kept tensor of shape [3]"),
         ("add_natively", "forward changes a kept tensor of shape [3]"),
         ("replace", "replace"),

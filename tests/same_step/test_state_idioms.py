@@ -52,6 +52,7 @@ def trial(trials, tmp_path):
         "average",
         "step-hook",
         "counters",
+        "swap",
     ],
 )
 def test_no_step_is_lost(trial, habits, moment):
@@ -66,6 +67,10 @@ def test_a_survivor_waits_before_or_within_the_write_of_a_momentum_encoder(trial
 
 def test_a_first_write_of_the_weights_in_the_interrupted_call_is_a_rollback(trial):
     assert "changes the weights" in trial("forward", "first-write gather-between")["rollback"]
+
+
+def test_a_death_after_the_first_evaluation_with_other_weights_is_an_early_rollback(trial):
+    assert "changed the weights for a call, and back" in trial("backward", "swap once")["rollback"]
 
 
 def test_one_element_that_forward_writes_from_a_ranks_own_data_has_no_replica(trial):

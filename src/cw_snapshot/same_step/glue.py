@@ -145,7 +145,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         devices.wait_for_streams(state)
         with self._state.lock:
             keys = [id(marks.storage_of(one)) for one in state]
-            self._state.writes.update(keys)
+            self._state.note_writes(state)
             if self._state.ahead.keys().isdisjoint(keys):
                 result = self._journaled(name, call, inputs, written)
                 self._state.written = devices.mark_streams(state)

@@ -33,7 +33,7 @@ class JournalSummary(_SummaryWithMirror):
 
 class _NewerReport(TypedDict, total=False):
     no_target: str
-    """Why no replay can go on from `step`, which is within an iteration. Older hooks don't tell."""
+    """Why no replay can go on from `step`, such as within an iteration. Older hooks don't tell."""
 
 
 class RescueReport(_NewerReport):
@@ -141,8 +141,8 @@ def _plan_with_donors(
     stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
     start, why = _start(stops, target)
     for report in survivors.values():
-        if report["step"] == target and (within := report.get("no_target")):
-            raise RollbackNeededError(f"step {target} is not the end of an iteration: {within}")
+        if report["step"] == target and (why_not := report.get("no_target")):
+            raise RollbackNeededError(f"no replay can go on from step {target}: {why_not}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
     newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
     if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):

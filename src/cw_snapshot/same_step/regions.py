@@ -145,6 +145,7 @@ class RegionRunner:
             key = kind, [self._compared(kind, one) for one in leaves]
             self._late.note(inputs, kind)
             state.note_leaves(inputs)
+            state.note_region()
             note = log.expect(key, kind)
             if isinstance(note, _Interrupted):
                 if why := first_difference(note.census, take_census(state.modules, state.positions)):

@@ -62,7 +62,7 @@ class RankRescue:
             step=log.step - 1 + self._finished,
             at_gate=at_gate,
             unusable=unusable,
-            no_target=hook.state.iterations.why_no_target,
+            no_target=hook.state.why_no_target,
             own=gate.own.summary(),
             mirrored=gate.mirrored.summary(),
         )

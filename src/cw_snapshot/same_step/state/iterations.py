@@ -131,7 +131,8 @@ class Iterations:
         self._several = any(one.optimizer != optimizer for one in self._turns)
         earlier, self._left = self._left, {}
         for parameter in parameters if self._several else ():
-            if parameter.grad is not None:
+            # The hook does not follow those of the first step, and would not see them cleared.
+            if parameter.grad is not None and marks.role_of(parameter.grad):
                 left = earlier.get(id(parameter))
                 if left and left.remains():
                     left.touched |= left.storage in self._touched

@@ -17,6 +17,7 @@ import torch
 from . import devices, marks
 from .group_counters import Counters, GroupsBeforeStep, assign_counters
 from .iterations import Iterations
+from .swapped_weights import SwappedWeights
 from .weight_copies import WeightCopies
 
 _LEAST_SLICE, _SLICES = 256, 4096
@@ -74,6 +75,7 @@ class TrainingState:
         """What the last step has changed in the optimizers' `param_groups`."""
         self._turn: tuple[int, int, Sequence[Any]] | None = None
         self._copies = WeightCopies()
+        self._swapped = SwappedWeights()
         self._averages: list[Any] = []
         self._averaged_buffers: list[Any] = []
         self._weights: list[Any] = []
@@ -117,6 +119,19 @@ class TrainingState:
         for tensor in tensors:
             if tensor.requires_grad and tensor.is_leaf and not marks.role_of(tensor):
                 self._leaves[id(tensor)] = tensor
+
+    def note_writes(self, tensors: Sequence[Any]) -> None:
+        """Call this with the lock, before the glue writes these."""
+        self._swapped.before_write(tensors, self.writes)
+        self.writes.update(id(marks.storage_of(one)) for one in tensors)
+
+    def note_region(self) -> None:
+        self._swapped.note_region(self.writes)
+
+    @property
+    def why_no_target(self) -> str:
+        """Why no replay can go on from the last step with this rank's state, or ""."""
+        return self.iterations.why_no_target or self._swapped.why_no_target
 
     def has_other_gradients(self) -> bool:
         leaves = list(self._leaves.values())
@@ -171,8 +186,8 @@ class TrainingState:
                 entry[_GRADIENT] = gradient
             if self.counters and not at:
                 entry[_COUNTERS] = self.counters
-            yield entry
-        yield from ({"": one} for one in self._average_tensors())
+            yield self._swapped.unswapped(entry)
+        yield from (self._swapped.unswapped({"": one}) for one in self._average_tensors())
 
     def own_tensors(self) -> list[Any]:
         """Return the parameters with their gradients and optimizer states, and the buffers."""
@@ -306,6 +321,7 @@ class TrainingState:
         self._turn = step, position, () if skipping else self.parameters
 
     def begin_step(self) -> None:
+        self._swapped = SwappedWeights(self.writes)
         self.writes.clear()
         self._former_storages.clear()
         self.counters = self.groups_before.changed()

@@ -1,0 +1,59 @@
+"""State that the glue writes before a region and again after it, as for an evaluation with other weights.
+
+A replay can leave out writes that the rescued state holds, but it can't run a region between two of them. So
+once the hook has seen such a swap, it copies that state to the host before a step's first write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+
+from . import marks
+from .weight_copies import MOST_BYTES
+
+
+class SwappedWeights:
+    """One step's copies, by the id of the storage."""
+
+    def __init__(self, written_in_last_step: Collection[int] = ()) -> None:
+        self._written_in_last_step = set(written_in_last_step)
+        self._written_before_region: set[int] = set()
+        self._copies: dict[int, Any] = {}
+        self._room = MOST_BYTES
+        self.why_no_target = ""
+        """Why no replay can go on from the last step with this rank's state, or ""."""
+
+    def note_region(self, written: Collection[int]) -> None:
+        self._written_before_region.update(written)
+
+    def before_write(self, tensors: Sequence[Any], written: Collection[int]) -> None:
+        """:param written: the storages that the glue has written in this step so far."""
+        for storage in map(marks.storage_of, tensors):
+            key = id(storage)
+            if key in self._written_before_region:
+                storage.cw_is_swapped = True
+                if key not in self._copies:
+                    self.why_no_target = "the script has since changed the weights for a call, and back"
+            elif hasattr(storage, "cw_is_swapped") and key not in written:
+                self._copy(storage)
+
+    def _copy(self, storage: Any) -> None:
+        # What is written in every step would be copied in every step.
+        if id(storage) not in self._written_in_last_step and storage.nbytes() <= self._room:
+            self._room -= storage.nbytes()
+            self._copies[id(storage)] = torch.UntypedStorage(storage.nbytes(), device="cpu").copy_(storage)
+
+    def unswapped(self, entry: dict[str, Any]) -> dict[str, Any]:
+        """Return an entry with the values that its tensors had after the last step."""
+        return {name: self._former(one) for name, one in entry.items()} if self._copies else entry
+
+    def _former(self, value: Any) -> Any:
+        copy = self._copies.get(id(marks.storage_of(value))) if torch.is_tensor(value) else None
+        if copy is None:
+            return value
+        part = marks.local(value)
+        former = torch.empty(0, dtype=part.dtype, device="cpu")
+        return former.set_(copy, part.storage_offset(), part.shape, part.stride())
