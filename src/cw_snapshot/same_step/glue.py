@@ -142,6 +142,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         """Follow an operator whose results depend on its inputs alone."""
         if not (state := [one for one in written if self._is_state(one, inputs, name)]):
             return self._journaled(name, call, inputs, written)
+        self._state.await_copy()
         devices.wait_for_streams(state)
         with self._state.lock:
             keys = [id(marks.storage_of(one)) for one in state]
