@@ -89,6 +89,10 @@ class RankHook:
         self._late: Counter[str] = Counter()
         self.hooks_as_glue: set[int] = set()
         """The ids of the optimizers whose post-step hooks run after the step (`step_hooks.py`)."""
+        self._writes_between_updates = False
+        """Whether the script has ever written its state outside the optimizer's step. A GPU must then end the
+        mirror's copy before the next forward pass.
+        """
         self._is_off = False
 
     @property
@@ -167,11 +171,13 @@ class RankHook:
                 with log.guard:
                     stop = self._after_update()
             with log.guard:
-                written_between_updates = bool(state.writes)
+                self._writes_between_updates |= bool(state.writes)
                 state.begin_step()
                 if self.mirror and self.gate and not (log.skipping or log.ban):
                     stamp = Stamp(self.gate.own.rank, log.step, record.token)
-                    self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not written_between_updates)
+                    self.mirror.end_step(
+                        stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates
+                    )
             if self.replay and log.ban and not log.first_run:
                 self.replay.give_up(self)
             elif self.replay and (voted or log.skipping):
