@@ -98,6 +98,7 @@ class RankRescue:
         if hook.regions.has_spoiled_weights() or hook.log.unusable:  # the script's thread may still run
             raise ValueError(hook.log.unusable or _SPOILED)
         file.write(offsets_trailer(offsets))
+        file.truncate()  # the agent has allocated the size from before the step was finished
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:
