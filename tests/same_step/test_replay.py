@@ -67,7 +67,7 @@ def slow(*values):
         ("optimizer clamp", 5, 16),
         slow("forward compiled-loss", 5, 15),
         slow("backward renorm optimizer-counter", 5, 15),
-        slow("backward hidden_state.py momentum step-hook", 5, 15),
+        slow("backward hidden_state.py momentum step-hook", 8, 15),  # its average is found in step 7
         # One survivor has passed the gate. The donor is still in it, and finishes the step for the rescue.
         ("optimizer held scaler lerp", 5, 16),
         slow("optimizer held hsdp", 5, 16),
