@@ -9,13 +9,18 @@ from __future__ import annotations
 import argparse
 import hashlib
 import itertools
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from pacing import allowed_steps
-from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
+
+# transformers imports these where it finds them, as beside DeepSpeed. Their builds there need torch with CUDA.
+sys.modules.update(torchvision=None, torchao=None)
+
+from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel  # noqa: E402
 
 MODEL = "distilbert/distilgpt2"
 LENGTH = 8
