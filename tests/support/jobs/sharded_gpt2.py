@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from pacing import allowed_steps
 
-# transformers imports these where it finds them, as beside DeepSpeed. Their builds there need torch with CUDA.
+# transformers imports these where it finds them, as beside DeepSpeed. Those builds need torch with CUDA.
 sys.modules.update(torchvision=None, torchao=None)
 
 from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel  # noqa: E402
