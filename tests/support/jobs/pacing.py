@@ -15,4 +15,5 @@ def allowed_steps(file: Path) -> Iterator[int]:
             if "end" in words:
                 return
             time.sleep(0.05)
+        time.sleep(1)  # or a restored job could reach the step of the death before it has the plan
         yield step
