@@ -173,11 +173,7 @@ class RankHook:
             with log.guard:
                 self._writes_between_updates |= bool(state.writes)
                 state.begin_step()
-                if self.mirror and self.gate and not (log.skipping or log.ban):
-                    stamp = Stamp(self.gate.own.rank, log.step, record.token)
-                    self.mirror.end_step(
-                        stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates
-                    )
+                self._make_version(record.token)
             if self.replay and log.ban and not log.first_run:
                 self.replay.give_up(self)
             elif self.replay and (voted or log.skipping):
@@ -194,6 +190,11 @@ class RankHook:
             self._turn_off()
         if held:
             held.stand_still()
+
+    def _make_version(self, token: int) -> None:
+        if self.mirror and self.gate and not (self.log.skipping or self.log.ban):
+            stamp = Stamp(self.gate.own.rank, self.log.step, token)
+            self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates)
 
     def _note_counters(self) -> None:
         """Begin a step's notes with what the last update has changed in `param_groups`, or repeat that."""

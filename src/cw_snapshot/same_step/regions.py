@@ -139,6 +139,7 @@ class RegionRunner:
 
     def run(self, kind: str, call: Callable[[], Any], arguments: Any) -> Any:
         log, state = self._log, self._state
+        stale = StaleGradients(())
         with log.guard:
             leaves = flatten(arguments, [])
             inputs = [one for one in leaves if isinstance(one, torch.Tensor)]
@@ -154,15 +155,9 @@ class RegionRunner:
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
-            stale = StaleGradients(state.parameters if log.first_run and kind != FORWARD else ())
-            if log.first_run:
-                self.require_computed(kind, inputs)
-            self._note_use_of_gradients(kind, inputs)
+            stale = self._before_real_call(kind, inputs)
             users_code, versions = kind != CLIPPING, _versions(inputs)
             generators = results.random_states() if users_code else None
-            self._unchecked_weights = (
-                state.weight_versions() if users_code and kind != SHARDED_UPDATE else None
-            )
             before = self.watch.read(users_code=users_code)
             if kind in self._sought and self.may_trace:
                 why, what = self._sought.pop(kind)
@@ -206,11 +201,19 @@ class RegionRunner:
             self._kinds_of_calls.add(call)
             self._kept.search_due |= self._log.step > UNWATCHED_STEPS
 
-    def _note_use_of_gradients(self, kind: str, inputs: list[Any]) -> None:
+    def _before_real_call(self, kind: str, inputs: list[Any]) -> StaleGradients:
+        """Note the weights and gradients that a region finds. Return the gradients that are hollow."""
+        is_proof = bool(self._log.first_run)
+        if is_proof:
+            self.require_computed(kind, inputs)
+        self._unchecked_weights = (
+            None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weight_versions()
+        )
         if kind != FORWARD:
             self._state.iterations.note_change_of_gradients()
         if kind in ("backward", "autograd.grad"):
             self._state.iterations.note_backward(inputs)
+        return StaleGradients(self._state.parameters if is_proof and kind != FORWARD else ())
 
     def _compared(self, kind: str, leaf: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):

@@ -215,8 +215,7 @@ class TrainingState:
             if torch.is_tensor(value)
         ]
 
-    def taint(self) -> None:
-        """Find all parameters, and mark them, their optimizer states and the buffers."""
+    def _find_weights(self) -> None:
         found = [one for module in self.modules for one in module._parameters.values() if one is not None]
         trained = [one for each in self.optimizers for group in each.param_groups for one in group["params"]]
         weights = {id(one): one for one in (*found, *trained)}
@@ -225,6 +224,10 @@ class TrainingState:
         self.parameters = [one for key, one in weights.items() if key not in averages]
         self._weights = [*self.parameters, *averages.values()]
         self._storages = list(map(marks.storage_of, self._weights))
+
+    def taint(self) -> None:
+        """Find all parameters, and mark them, their optimizer states and the buffers."""
+        self._find_weights()
         inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
         inner = [one for one in inner if isinstance(one, torch.Tensor)]
         for role, tensors in (("state", self.parameters + inner), ("buffer", self._journaled_tensors())):
