@@ -94,7 +94,8 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     same_step = wants_same_step(labels) or "same-step" in given or mirror > 0
     labels = with_mirror(labels, 0)
     labels.pop(SAME_STEP_LABEL, None)
-    if same_step and not ("stay" in given and trees > 1):
+    stay = "stay" in given and trees > 1
+    if same_step and not stay:
         option = "--mirror" if mirror else "--same-step"
         raise UsageError(what=f"{option} needs survivors: give --stay, and --nnodes of two or more")
     return StandbyRequest(
@@ -108,7 +109,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         grace=_time("--grace", given.get("grace", "30s")),
         wait=_time("--wait", given.get("wait", "10m")),
         gpu="gpu" in given,
-        stay="stay" in given and trees > 1,
+        stay=stay,
         same_step=same_step,
         mirror=mirror,
         require_proof="require-proof" in given or "lease" in given,

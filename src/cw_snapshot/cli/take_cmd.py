@@ -51,6 +51,14 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     return f"the pause was predicted as {seconds_text(predicted.pause_seconds)}; was the machine busy?"
 
 
+def _refuse_start_option(*, between_steps: bool) -> None:
+    if between_steps:
+        raise UsageError(
+            what="--between-steps is chosen when a job starts: give it to `run` or `resume-or-run`. "
+            "`take --gpu` then cuts that job between steps"
+        )
+
+
 @command(
     "take",
     ExitCode.REFUSED,
@@ -141,11 +149,7 @@ def take_command(
         from cw_snapshot.coordinator.operations.take import plan_take, take
         from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
 
-    if between_steps:
-        raise UsageError(
-            what="--between-steps is chosen when a job starts: give it to `run` or `resume-or-run`. "
-            "`take --gpu` then cuts that job between steps"
-        )
+    _refuse_start_option(between_steps=between_steps)
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan returns at once, so leave out --on-signal")

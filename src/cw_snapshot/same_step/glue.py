@@ -115,13 +115,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             self.files.note_read(inputs)
             return call()
         if kind == "view":
-            view = call()
-            for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
-                self._late.note(inputs, name)
-                results.taint(copy, log.step)
-                marks.storage_of(copy).cw_of_weights = _of_weights(inputs)
-                marks.mark(copy, marks.HOLLOW if log.skipping else worst)
-            return view
+            return self._viewed(name, call, inputs, worst)
         written = call.written()
         if any(hasattr(marks.storage_of(one), "cw_lent") for one in written):
             log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
@@ -137,6 +131,16 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if kind:
             return self._of_kind(kind, all_send, call, inputs, written)
         return self._computed(name, call, inputs, written)
+
+    def _viewed(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
+        """Follow an operator that mostly returns a view. Where it has copied, the copy is tainted too."""
+        view = call()
+        for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
+            self._late.note(inputs, name)
+            results.taint(copy, self._log.step)
+            marks.storage_of(copy).cw_of_weights = _of_weights(inputs)
+            marks.mark(copy, marks.HOLLOW if self._log.skipping else level)
+        return view
 
     def _computed(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""

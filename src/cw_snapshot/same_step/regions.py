@@ -147,11 +147,7 @@ class RegionRunner:
             self._late.note(inputs, kind)
             state.note_leaves(inputs)
             state.note_region()
-            note = log.expect(key, kind)
-            if isinstance(note, _Interrupted):
-                if why := first_difference(note.census, take_census(state.modules, state.positions)):
-                    log.refuse(why)
-                note = None
+            note = self._first_note(key, kind)
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
@@ -159,10 +155,7 @@ class RegionRunner:
             users_code, versions = kind != CLIPPING, _versions(inputs)
             generators = results.random_states() if users_code else None
             before = self.watch.read(users_code=users_code)
-            if kind in self._sought and self.may_trace:
-                why, what = self._sought.pop(kind)
-                search = ChangingLineTracer(self.watch.test_for(before, what))
-                call = functools.partial(self._traced, call, why, search)
+            call = self._traced_if_sought(kind, call, before)
             self.repeated_calls, self._running = [], (key, before)
             self._note_kind_of_call(kind)
             self._kept.begin_region(inputs, optimizer=kind == SHARDED_UPDATE, backward=kind == "backward")
@@ -193,6 +186,24 @@ class RegionRunner:
                     log.refuse(f"{kind} gives another result than in the first run")
                 log.notes.append((key, produced))
         return result
+
+    def _first_note(self, key: Any, kind: str) -> Any:
+        """Return the first run's note of this call. A call that a rescue interrupted has only a census."""
+        note = self._log.expect(key, kind)
+        if not isinstance(note, _Interrupted):
+            return note
+        if why := first_difference(note.census, take_census(self._state.modules, self._state.positions)):
+            self._log.refuse(why)
+        return None
+
+    def _traced_if_sought(
+        self, kind: str, call: Callable[[], Any], before: WatchReading
+    ) -> Callable[[], Any]:
+        if kind not in self._sought or not self.may_trace:
+            return call
+        why, what = self._sought.pop(kind)
+        search = ChangingLineTracer(self.watch.test_for(before, what))
+        return functools.partial(self._traced, call, why, search)
 
     def _note_kind_of_call(self, kind: str) -> None:
         """A first evaluation is where a library makes the tensors that it then keeps."""
