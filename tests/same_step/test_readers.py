@@ -9,8 +9,7 @@ import os
 
 import pytest
 
-from tests.same_step.test_replay import slow, trial, trials  # noqa: F401
-from tests.support.same_step.replay import skipped
+from tests.support.same_step.replay import skipped, slow
 
 
 @pytest.mark.parametrize(
@@ -37,7 +36,7 @@ from tests.support.same_step.replay import skipped
         slow("save overwrite removes-first", 13),
     ],
 )
-def test_the_ranks_skip_from_the_last_step_that_is_not_proven(trial, habits, first):  # noqa: F811
+def test_the_ranks_skip_from_the_last_step_that_is_not_proven(trial, habits, first):
     assert skipped(trial(f"backward readers.py {habits}")) == (first, 15)
 
 
@@ -51,12 +50,12 @@ def test_the_ranks_skip_from_the_last_step_that_is_not_proven(trial, habits, fir
         ("lightning_metric.py", 6),
     ],
 )
-def test_evaluations_samples_checkpoints_and_metrics_of_frameworks(trial, script, first):  # noqa: F811
+def test_evaluations_samples_checkpoints_and_metrics_of_frameworks(trial, script, first):
     assert skipped(trial(f"backward {script}")) == (first, 15)
 
 
 @pytest.mark.slow
-def test_an_overwritten_file_that_nothing_has_read_counts_as_there(trial, tmp_path):  # noqa: F811
+def test_an_overwritten_file_that_nothing_has_read_counts_as_there(trial, tmp_path):
     (probe := tmp_path / "probe").write_text("text")
     os.utime(probe, (1, 2))
     probe.read_text()
@@ -65,18 +64,18 @@ def test_an_overwritten_file_that_nothing_has_read_counts_as_there(trial, tmp_pa
 
 
 @pytest.mark.slow
-def test_a_collective_that_is_tainted_on_one_rank_is_told_beforehand(trial):  # noqa: F811
+def test_a_collective_that_is_tainted_on_one_rank_is_told_beforehand(trial):
     outcome = trial("backward readers.py uneven always")
     assert "on some ranks only" in outcome["rollback"]
     assert "on some ranks only" in outcome["obstacle"]
 
 
 @pytest.mark.slow
-def test_a_replay_that_removes_the_file_which_it_would_skip_is_refused(trial):  # noqa: F811
+def test_a_replay_that_removes_the_file_which_it_would_skip_is_refused(trial):
     assert "6.pt was removed or changed" in trial("backward readers.py save removes-first")["refusals"][0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_a_death_at_a_random_moment(trial, seed):  # noqa: F811
+def test_a_death_at_a_random_moment(trial, seed):
     assert skipped(trial(f"{seed} readers.py noise gather broadcast sample save"))[0] == 5

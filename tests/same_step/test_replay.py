@@ -2,43 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.same_step.replay import skipped
+from tests.support.same_step.replay import skipped, slow
 
 HERE, REFUSED = Path(__file__).parent, 86
-
-
-@pytest.fixture(scope="module")
-def trials():
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, HERE / "trial.py"], text=True, **pipes) as server:
-        yield server
-
-
-@pytest.fixture
-def trial(trials, tmp_path):
-    """Run a trial. Whatever its outcome, the job must end with the results of one without the hook."""
-
-    def run(case):
-        print(json.dumps([str(tmp_path), *case.split()]), file=trials.stdin, flush=True)
-        outcome = json.loads(trials.stdout.readline())
-        assert "error" not in outcome, outcome["error"]
-        assert all(len(lines.splitlines()) > 8 for lines in outcome["undisturbed"])
-        assert outcome["losses"] == outcome["undisturbed"]
-        return outcome
-
-    return run
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,15 +11,6 @@ from tests.support.same_step.replay import skipped
 pytestmark = pytest.mark.slow
 MOMENTS = ("forward", "backward", "gate", "optimizer")
 """The rank dies in step 16. At the last moment, the survivor has passed that step's gate."""
-
-
-@pytest.fixture(scope="module")
-def trials():
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(
-        [sys.executable, Path(__file__).with_name("trial.py")], text=True, **pipes
-    ) as server:
-        yield server
 
 
 @pytest.fixture

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 
 def skipped(outcome):
     """Return the first and the last skipped step, which all ranks must have skipped with all between."""
@@ -9,3 +11,7 @@ def skipped(outcome):
     steps = outcome["skipped"][0]
     assert all(one == list(range(steps[0], steps[-1] + 1)) for one in outcome["skipped"])
     return steps[0], steps[-1]
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)

@@ -110,6 +110,15 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "time that probes look back": [probes.HISTORY_SECONDS],
         "routers on a traced route": [probes.MAX_HOPS],
         "a tree's requests in flight": [MOST_REQUESTS],
+        "a file whose save a same-step recovery skips": [
+            in_c("src/cw_snapshot/same_step/readers/saved_files.py", "MOST_BYTES") << 30
+        ],
+        "a rank's host copies of weights that `forward` writes, and of those that an evaluation swaps": [
+            in_c("src/cw_snapshot/same_step/state/weight_copies.py", "MOST_BYTES") << 30
+        ],
+        "values that a same-step job hands to NumPy, lists or broadcasts": [
+            in_c("src/cw_snapshot/same_step/readers/handed_values.py", "MOST_BYTES") << 20
+        ],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
