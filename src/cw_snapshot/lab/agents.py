@@ -67,6 +67,14 @@ def remove_slots(node: Path) -> None:
             shutil.rmtree(memory, ignore_errors=True)
 
 
+def remove_rescued_files(node: Path) -> None:
+    """Delete what same-step recoveries keep in memory for the node with this folder, which links to it."""
+    for link in node.glob("same-step/*/*/*"):
+        with suppress(OSError):
+            if (memory := link.readlink().parent).name.startswith("rescue."):
+                shutil.rmtree(memory, ignore_errors=True)
+
+
 def certificates_folder(folder: Path) -> Path:
     return folder / "certificates"
 

@@ -283,11 +283,9 @@ def down(name: str) -> None:
         if _read(name) is None and not network.namespaces_of(name):
             raise LabNotFoundError(lab=name)
         _remove(name)
-    from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
     from cw_snapshot.snapshot.network.translation import remembered  # slow to import
 
     remembered.remove_ended()  # the lab's agents are gone, and can't do that
-    free_orphaned_memory()
 
 
 def find(name: str) -> Lab:
@@ -333,6 +331,7 @@ def _remove(name: str) -> None:
     network.remove(name)
     for node in (FOLDER / name).glob("nodes/*"):
         agents.remove_slots(node)
+        agents.remove_rescued_files(node)
     shutil.rmtree(FOLDER / name, ignore_errors=True)
 
 
