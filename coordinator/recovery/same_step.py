@@ -20,6 +20,7 @@ from threading import Thread
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusal
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
+from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
@@ -197,7 +198,7 @@ class SameStepRecovery:
 
     def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
         assert self._kept is not None
-        return asked.excerpt_of(self._kept, ranks) if node in self._read_excerpts else self._kept
+        return excerpt_of(self._kept, ranks) if node in self._read_excerpts else self._kept
 
     def _plans_for(self, ranks: Mapping[str, Iterable[int]]) -> dict[str, StoredReplayPlan]:
         """Return the plan for each node to keep. The whole ones go to nodes that are far apart."""

@@ -14,11 +14,13 @@ from cw_snapshot.coordinator.node.mirror.folders import take_away, whole_slots
 from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
+from cw_snapshot.coordinator.node.same_step.plan_excerpts import parts_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
+from cw_snapshot.coordinator.records.jobs import rollback_marks
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
-from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome, replay_traffic
+from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step import journal
@@ -180,7 +182,7 @@ def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.
 def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
     """Link the plan's versions. Those of other nodes' ranks let the rescue outlive another death."""
     kept, slots = question["kept"], whole_slots(settings.state_dir, question["job"])
-    parts = asked.parts_of(kept, [slot.stamp.rank for slot in slots])
+    parts = parts_of(kept, [slot.stamp.rank for slot in slots])
     for slot in slots:
         rank, step, token = slot.stamp
         if rank in parts and (step, token) == (kept["plan"]["target"], parts[rank].get("token")):
@@ -191,7 +193,7 @@ def _write_tensors(settings: Settings, question: asked.SaveQuestion, folder: Res
     """Have one donor of each group on this node write its tensors."""
     kept = question["kept"]
     ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
-    parts = asked.parts_of(kept, [one.rank for one in ranks])
+    parts = parts_of(kept, [one.rank for one in ranks])
     donors = {part["group"]: one for one in ranks if (part := parts.get(one.rank)) and part["is_donor"]}
     sizes = {group: _announced_bytes(one) for group, one in donors.items()}
     # Before any writes: the donors of a node write at once, and each would find room for itself alone.
@@ -236,7 +238,7 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     view = _view(settings, question["job"], tree)
     folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
     ranks, present = _ranks(view)[0], folder.names()
-    parts = asked.parts_of(kept, [one.rank for one in ranks])
+    parts = parts_of(kept, [one.rank for one in ranks])
     for one in ranks:
         part = parts[one.rank]
         groups = sorted(set(part["sources"])) or [part["group"]]
@@ -257,7 +259,9 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
 
 def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.ReplayOutcomeAnswer:
     report = replay_outcome(settings.state_dir, question["job"])
-    return {"report": report, "traffic": replay_traffic(settings.state_dir, question["job"])}
+    if not hasattr(rollback_marks, "replay_traffic"):  # an agent of 56b7c01c has loaded its own module
+        return {"report": report}
+    return {"report": report, "traffic": rollback_marks.replay_traffic(settings.state_dir, question["job"])}
 
 
 def drop(_node: str, settings: Settings, question: JobQuestion) -> asked.DropAnswer:

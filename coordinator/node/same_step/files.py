@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.node.mirror.folders import drop_taken
-from cw_snapshot.coordinator.protocol.messages.same_step import DropAnswer, StoredReplayPlan
+from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
 from cw_snapshot.coordinator.records.jobs.rescues import (
     free_orphaned_memory,
     make_memory_folder,
@@ -30,6 +30,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.job_log import disk_reserve
 from cw_snapshot.snapshot.kernel import cgroups, work_folder
 from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.same_step import DropAnswer
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
@@ -196,7 +199,7 @@ def _is_ours(file: Path) -> bool:
 
 def rescue_costs(state_dir: Path, job: str) -> DropAnswer:
     """Count what a job's rescues have received from other nodes and written to this node's disk."""
-    costs = DropAnswer(network_bytes=0, disk_bytes=0, memory_was_short=False, sizes={})
+    costs: DropAnswer = {"network_bytes": 0, "disk_bytes": 0, "memory_was_short": False, "sizes": {}}
     for file in rescues_folder(state_dir, job).glob("*/*"):
         with suppress(FileNotFoundError):
             costs["disk_bytes"] += 0 if file.is_symlink() else file.stat().st_size

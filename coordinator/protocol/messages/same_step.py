@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
@@ -170,28 +169,6 @@ class DropAnswer(TypedDict, total=False):
     memory_was_short: bool
     sizes: dict[str, int]
     """Those of its files of tensors."""
-
-
-def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPart]:
-    """Return what a plan or an excerpt says about these ranks. Those that it does not know are left out."""
-    if "parts" in kept:
-        return {rank: kept["parts"][str(rank)] for rank in ranks if str(rank) in kept["parts"]}
-    plan, parts = kept["plan"], {}
-    for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
-        group = plan["groups"][rank]
-        at = bisect_left(plan["donors"], rank)
-        is_donor = plan["donors"][at : at + 1] == [rank]
-        parts[rank] = RankPart(group=group, is_donor=is_donor, sources=plan["sources"].get(str(group), []))
-        if plan.get("mirrored"):
-            parts[rank]["token"] = plan["tokens"][rank]
-    return parts
-
-
-def excerpt_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan:
-    """Return a plan with only some ranks. Whole plans for all nodes would grow with the ranks' square."""
-    plan = kept["plan"].copy()
-    plan.update({"groups": [], "donors": [], "sources": {}, "tokens": []})
-    return {**kept, "plan": plan, "parts": {str(rank): one for rank, one in parts_of(kept, ranks).items()}}
 
 
 STATUS = Topic[HookQuestion, HookAnswer]("same-step")

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.node.same_step import answers, files, transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
+from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of, parts_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
 from cw_snapshot.coordinator.recovery import same_step
@@ -147,9 +148,9 @@ def stored_plan(world, **changes):
 
 def test_an_excerpt_says_the_same_of_its_ranks_however_large_the_job_is():
     large, small = (stored_plan(n, mirrored=True, tokens=[*range(n)]) for n in (10_000, 4))
-    excerpt = json.loads(json.dumps(asked.excerpt_of(large, [0, 3])))
-    assert excerpt == asked.excerpt_of(small, [0, 3])
-    assert asked.parts_of(excerpt, [0, 2, 3]) == asked.parts_of(large, [-1, 0, 3, 10_000])
+    excerpt = json.loads(json.dumps(excerpt_of(large, [0, 3])))
+    assert excerpt == excerpt_of(small, [0, 3])
+    assert parts_of(excerpt, [0, 2, 3]) == parts_of(large, [-1, 0, 3, 10_000])
     assert [part["is_donor"] for part in excerpt["parts"].values()] == [False, True]
 
 
@@ -183,7 +184,7 @@ class FakeNodes(same_step.SameStepRecovery):
 
     def _answer(self, topic, rank, question):
         if topic == asked.SAVE:
-            group = asked.parts_of(question["kept"], [rank])[rank]["group"]
+            group = parts_of(question["kept"], [rank])[rank]["group"]
             return {"files": [f"journal-{rank}", f"mirror-{rank - 1}", f"tensors-{group}"]}
         own, mirrored = (
             {"rank": r, "stops": [], "fingerprints": [(9, self.prints[r])]} for r in (rank, rank - 1)

@@ -1,0 +1,37 @@
+"""The parts of a replay's plan that concern some ranks.
+
+A running agent of 56b7c01c loads this folder after an upgrade, but keeps its own module of messages. So this
+folder imports newer names from that module only as types.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.same_step import RankPart, StoredReplayPlan
+
+
+def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPart]:
+    """Return what a plan or an excerpt says about these ranks. Those that it does not know are left out."""
+    if "parts" in kept:
+        return {rank: kept["parts"][str(rank)] for rank in ranks if str(rank) in kept["parts"]}
+    plan = kept["plan"]
+    parts: dict[int, RankPart] = {}
+    for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
+        group = plan["groups"][rank]
+        at = bisect_left(plan["donors"], rank)
+        is_donor = plan["donors"][at : at + 1] == [rank]
+        parts[rank] = {"group": group, "is_donor": is_donor, "sources": plan["sources"].get(str(group), [])}
+        if plan.get("mirrored"):
+            parts[rank]["token"] = plan["tokens"][rank]
+    return parts
+
+
+def excerpt_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan:
+    """Return a plan with only some ranks. Whole plans for all nodes would grow with the ranks' square."""
+    plan = kept["plan"].copy()
+    plan.update({"groups": [], "donors": [], "sources": {}, "tokens": []})
+    return {**kept, "plan": plan, "parts": {str(rank): one for rank, one in parts_of(kept, ranks).items()}}
