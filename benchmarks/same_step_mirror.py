@@ -31,7 +31,7 @@ from cw_snapshot.coordinator.node.mirror.slots import SlotFiles
 from cw_snapshot.same_step.gate.step_gate import PATIENCE_VARIABLE
 from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
-from cw_snapshot.same_step.slot import Stamp
+from cw_snapshot.same_step.slot import VersionStamp
 
 JOB = Path(__file__).absolute().parent / "jobs/mirrored_rank.py"
 HOST = "127.0.0.1"
@@ -125,7 +125,7 @@ def _measure(count: int) -> tuple[int, list[MirrorRound]]:
         VersionHolder(listener, key, files)
         slots = running.enter_context(files.pair("own", 0, size))
         sender = running.enter_context(VersionSender(listener.getsockname(), key, 0, slots, size))
-        held = queue.Queue[Stamp]()
+        held = queue.Queue[VersionStamp]()
         serving = Thread(target=sender.serve, args=[channel, held.put])
         serving.start()
         running.callback(serving.join)

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
-from cw_snapshot.same_step.slot import Stamp
+from cw_snapshot.same_step.slot import VersionStamp
 from cw_snapshot.storage.format.commit import Commit
 
 _QUICK, _STOPPING, _COPYING = timedelta(seconds=30), timedelta(minutes=2), timedelta(minutes=30)
@@ -405,7 +405,9 @@ def _new_plan(told: Sequence[RescueAnswer], number: int, snapshot: str) -> Store
     if not (reports := [one for answer in told for one in answer["reports"]]):
         return RollbackNeededError("no rank survived whose state could be saved")
     try:
-        plan = make_plan(reports, {Stamp(*one) for answer in told for one in answer.get("versions", ())})
+        plan = make_plan(
+            reports, {VersionStamp(*one) for answer in told for one in answer.get("versions", ())}
+        )
         newest = max(int(one["step"]) for one in reports)
     except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
         return error

@@ -34,7 +34,7 @@ from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
 from cw_snapshot.same_step.plan import RollbackNeededError, make_plan, needed_groups
 from cw_snapshot.same_step.replay import RankReplay
 from cw_snapshot.same_step.rescue import RankRescue
-from cw_snapshot.same_step.slot import NO_STAMP, Stamp
+from cw_snapshot.same_step.slot import NO_STAMP, VersionStamp
 
 if __package__:
     from tests.same_step import trial_mirror
@@ -240,7 +240,7 @@ class Trial:
         hook, plan, computed = patches.install(), self.plan, set()
         donors = {plan["groups"][donor]: donor for donor in plan["donors"]}
         if plan.get("mirrored"):
-            files = {rank: self.slots[Stamp(rank, plan["target"], plan["tokens"][rank])]}
+            files = {rank: self.slots[VersionStamp(rank, plan["target"], plan["tokens"][rank])]}
         else:
             files = {
                 group: self.folder / f"death/state.{donors[group]}" for group in needed_groups(plan, rank)

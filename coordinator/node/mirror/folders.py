@@ -18,7 +18,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.records.directory import flocked, make_private_dir
 from cw_snapshot.coordinator.records.jobs.local import check_name
-from cw_snapshot.same_step.slot import Stamp, read_stamp
+from cw_snapshot.same_step.slot import VersionStamp, read_stamp
 
 SLOT_NAME = re.compile(r"(own|held)-(\d+)-[01]")
 _LINK = "mirror"
@@ -30,7 +30,7 @@ class WholeSlot:
     """A slot that holds a version. The job has written its bytes and its stamp, so root only copies them."""
 
     path: Path
-    stamp: Stamp
+    stamp: VersionStamp
 
 
 def memory_folder(state_dir: Path) -> Path | None:
@@ -97,7 +97,7 @@ def locked(job: Path) -> AbstractContextManager[None]:
     return flocked(job, fcntl.LOCK_EX)
 
 
-def stamp_of_rank(descriptor: int, rank: int) -> Stamp | None:
+def stamp_of_rank(descriptor: int, rank: int) -> VersionStamp | None:
     """Return the stamp of one of a rank's slots, or None unless the slot is whole and names that rank."""
     stamp = read_stamp(descriptor)
     return stamp if stamp and stamp.rank == rank else None

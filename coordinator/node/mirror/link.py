@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.node.mirror.folders import stamp_of_rank
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
-from cw_snapshot.same_step.slot import STAMP_BYTES, Stamp
+from cw_snapshot.same_step.slot import STAMP_BYTES, VersionStamp
 
 _FRAME_BYTES = 256 << 10
 """Small enough that a frame is still in the processor's cache when the next stage reads it."""
@@ -95,7 +95,7 @@ class VersionSender:
     def __exit__(self, *_: object) -> None:
         self._opened.close()
 
-    def send(self, number: int) -> Stamp | None:
+    def send(self, number: int) -> VersionStamp | None:
         """Return a slot's stamp once the holder has its version. Return None if the slot is not whole."""
         slot, connection = self._slots[number], self._connection
         if os.fstat(slot).st_size < self._size:
@@ -112,7 +112,7 @@ class VersionSender:
             _expect(connection, _MirrorFrame.HELD)
         return stamp
 
-    def serve(self, channel: socket.socket, held: Callable[[Stamp], None] = lambda _: None) -> None:
+    def serve(self, channel: socket.socket, held: Callable[[VersionStamp], None] = lambda _: None) -> None:
         """Send each slot that the rank announces, and answer with its stamp, until the rank detaches.
 
         :param held: called with each stamp before the rank gets it.

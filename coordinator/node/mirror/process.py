@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotF
 from cw_snapshot.coordinator.protocol.messages.mirror import HolderJson
 from cw_snapshot.coordinator.records.directory import read_json, write_json
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.slot import Stamp
+from cw_snapshot.same_step.slot import VersionStamp
 
 _TICK = timedelta(seconds=0.25)
 _LONGEST_PAUSE = timedelta(seconds=5)
@@ -126,7 +126,7 @@ class NodeMirror:
                 return self._ranks.attach(rank, descriptors)
             time.sleep(_TICK.total_seconds())
 
-    def _note_held(self, holder: HolderJson, stamp: Stamp) -> None:
+    def _note_held(self, holder: HolderJson, stamp: VersionStamp) -> None:
         if stamp.rank not in self._held:
             self._note(stamp.rank, holder, "")
 

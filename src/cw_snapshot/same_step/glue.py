@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from .readers import collectives
-from .readers.handed_values import HandedValues
+from .readers.exported_values import ExportedValues
 from .readers.saved_files import SavedFiles
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
@@ -72,7 +72,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         super().__init__()
         self._log, self._state, self._late, self._kept = log, state, late, kept
         self.collectives = collectives.SkippedCollectives(log)
-        self.handed, self.files = HandedValues(log, late), SavedFiles(log, late)
+        self.exported, self.files = ExportedValues(log, late), SavedFiles(log, late)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
@@ -169,7 +169,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         elif all_send:
             result = self._exchanged(name, call, inputs, written)
         else:
-            self.handed.supply([one for one in inputs if marks.level_of(one)], name)
+            self.exported.supply([one for one in inputs if marks.level_of(one)], name)
             result = call()
         for tensor in marks.tensors_in([result, written]):
             marks.storage_of(tensor).cw_of_weights = False
@@ -217,14 +217,14 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if self.files.saver:
             self.files.note_read([tensor])
         elif method in ("numpy", "tolist") and marks.is_plain(tensor):
-            return self.handed.read(tensor, f"Tensor.{method}", call)
+            return self.exported.read(tensor, f"Tensor.{method}", call)
         else:
             self.note_read(marks.level_of(tensor), f"Tensor.{method}")
         return call()
 
     def end_step(self) -> None:
         """Make the step a stop if an array or a file of it is not as a replay needs it."""
-        self.handed.check_loans()
+        self.exported.check_loans()
         self.files.check_step()
 
     def note_read(self, level: int, reader: str) -> None:

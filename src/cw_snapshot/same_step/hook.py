@@ -19,7 +19,7 @@ from .mirror import rank_mirror
 from .plan import UNWATCHED_STEPS
 from .reads_after_step import ReadsAfterStep
 from .regions import RegionRunner
-from .slot import Stamp
+from .slot import VersionStamp
 from .state import devices, marks, results
 from .state.group_counters import assign_counters
 from .state.kept import KeptTensors
@@ -104,7 +104,7 @@ class RankHook:
     def doubt(self) -> str:
         """Why some deaths would be rollbacks although steps can be skipped, or ""."""
         has_version = self.mirror and self.gate and self._has_version(self.mirror, self.gate)
-        return ("" if has_version else self.state.iterations.doubt) or self.late.doubt
+        return ("" if has_version else self.state.order.doubt) or self.late.doubt
 
     def _has_version(self, mirror: rank_mirror.RankMirror, gate: StepGate) -> bool:
         return not mirror.status(self.log.step - 1, max(gate.own.stops.copy(), default=(0, "")))["problem"]
@@ -193,7 +193,7 @@ class RankHook:
 
     def _make_version(self, token: int) -> None:
         if self.mirror and self.gate and not (self.log.skipping or self.log.ban):
-            stamp = Stamp(self.gate.own.rank, self.log.step, token)
+            stamp = VersionStamp(self.gate.own.rank, self.log.step, token)
             self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates)
 
     def _note_counters(self) -> None:
@@ -247,7 +247,7 @@ class RankHook:
         is_stop = any(step == self.log.step for step, _ in record.stops)
         if is_stop or self.replay or self.log.step <= UNWATCHED_STEPS:
             return False
-        return self.state.iterations.ends_with(optimizer)
+        return self.state.order.ends_with(optimizer)
 
     def _stops(self) -> list[tuple[int, str]]:
         """Return the steps that this one shows to be unskippable, each with the reason."""

@@ -36,7 +36,7 @@ class StepRecord(NamedTuple):
     large_results: Mapping[Any, tuple[Any, bytes]] = {}
     """For a script that reads them after the optimizer's step (`ReadsAfterStep`)."""
     token: int = 0
-    """That of the mirror's version after this step, if one is made (`Stamp`)."""
+    """That of the mirror's version after this step, if one is made (`VersionStamp`)."""
 
     @property
     def size(self) -> int:

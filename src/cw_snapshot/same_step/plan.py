@@ -10,7 +10,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple, TypedDict
 
-from .slot import Stamp
+from .slot import VersionStamp
 
 UNWATCHED_STEPS = 4
 """The first steps are never skipped: optimizers make their state in them, and the watch finds its objects."""
@@ -77,7 +77,7 @@ class ReplayPlan(_PlanWithMirror):
     """For each group without a donor, the group that supplies each parameter."""
 
 
-def make_plan(reports: Sequence[RescueReport], versions: Collection[Stamp] = ()) -> ReplayPlan:
+def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp] = ()) -> ReplayPlan:
     """Plan the replay from at least one report. Living donors are preferred, since they have the newest step.
 
     :param versions: the stamps of the mirror's slots on all living nodes.
@@ -107,9 +107,13 @@ def _start(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:
     return start, why
 
 
-def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Stamp]) -> ReplayPlan:
+def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[VersionStamp]) -> ReplayPlan:
     tokens = [
-        {step: token for step, token in one.get("tokens", ()) if Stamp(one["rank"], step, token) in versions}
+        {
+            step: token
+            for step, token in one.get("tokens", ())
+            if VersionStamp(one["rank"], step, token) in versions
+        }
         for one in journals
     ]
     if not all(tokens):

@@ -221,9 +221,9 @@ class RegionRunner:
             None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weight_versions()
         )
         if kind != FORWARD:
-            self._state.iterations.note_change_of_gradients()
+            self._state.order.note_change_of_gradients()
         if kind in ("backward", "autograd.grad"):
-            self._state.iterations.note_backward(inputs)
+            self._state.order.note_backward(inputs)
         return StaleGradients(self._state.parameters if is_proof and kind != FORWARD else ())
 
     def _compared(self, kind: str, leaf: Any) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Callable
 
 from .rescue import read_offsets
-from .slot import Stamp, read_stamp
+from .slot import VersionStamp, read_stamp
 from .state import marks
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class RankReplay:
                 self._install(hook)
         elif self.phase == "proving":
             is_due = log.step >= self._target + _PROOF_STEPS
-            if is_due and hook.state.iterations.all_stepped_after(self._target):
+            if is_due and hook.state.order.all_stepped_after(self._target):
                 gc.collect()
                 if any(one.cw_level == marks.HOLLOW for one in marks.hollow_storages):
                     log.refuse(
@@ -139,7 +139,7 @@ class RankReplay:
         of. Any other file must have checksums.
         """
         assert hook.gate is not None
-        wanted = Stamp(hook.gate.own.rank, self._target, hook.log.first_run[self._target].token)
+        wanted = VersionStamp(hook.gate.own.rank, self._target, hook.log.first_run[self._target].token)
         return all(read_stamp(file.fileno()) == wanted for file in self._tensors.values())
 
     def _end(self, hook: RankHook, phase: str) -> None:

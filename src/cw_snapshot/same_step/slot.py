@@ -20,7 +20,7 @@ NO_STAMP = bytes(STAMP_BYTES)
 BODY_OFFSET = 4096
 
 
-class Stamp(NamedTuple):
+class VersionStamp(NamedTuple):
     """Says which version a slot holds."""
 
     rank: int
@@ -32,13 +32,13 @@ class Stamp(NamedTuple):
         return _STAMP.pack(_MAGIC, *self)
 
 
-def parse_stamp(data: bytes) -> Stamp | None:
+def parse_stamp(data: bytes) -> VersionStamp | None:
     """Return the stamp that these bytes are, or None."""
     if len(data) != STAMP_BYTES or not data.startswith(_MAGIC):
         return None
-    return Stamp(*_STAMP.unpack(data)[1:])
+    return VersionStamp(*_STAMP.unpack(data)[1:])
 
 
-def read_stamp(descriptor: int) -> Stamp | None:
+def read_stamp(descriptor: int) -> VersionStamp | None:
     """Return the stamp of an open slot, or None if the slot is not whole."""
     return parse_stamp(os.pread(descriptor, STAMP_BYTES, 0))

@@ -7,14 +7,14 @@ from typing import Any
 
 from cw_snapshot.coordinator.node.mirror.folders import whole_slots
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.same_step.slot import Stamp
+from cw_snapshot.same_step.slot import VersionStamp
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cluster import TRAINING, by_step
 
 SHARDED = (*TRAINING, "--fsdp")
 
 
-def slots(lab: Lab, node: str, kind: str) -> list[Stamp]:
+def slots(lab: Lab, node: str, kind: str) -> list[VersionStamp]:
     """The stamps of a node's whole slots of the kind `own` or `held`."""
     found = whole_slots(lab.folder / "nodes" / node, "train")
     return [slot.stamp for slot in found if slot.path.name.startswith(kind)]

@@ -117,7 +117,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
             in_c("src/cw_snapshot/same_step/state/weight_copies.py", "MOST_BYTES") << 30
         ],
         "values that a same-step job hands to NumPy, lists or broadcasts": [
-            in_c("src/cw_snapshot/same_step/readers/handed_values.py", "MOST_BYTES") << 20
+            in_c("src/cw_snapshot/same_step/readers/exported_values.py", "MOST_BYTES") << 20
         ],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],

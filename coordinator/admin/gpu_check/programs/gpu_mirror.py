@@ -21,7 +21,7 @@ from stream_gate import StreamGate  # type: ignore[import-not-found]
 from cw_snapshot.same_step.mirror.rank_mirror import RankMirror
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
 from cw_snapshot.same_step.rescue import read_offsets
-from cw_snapshot.same_step.slot import Stamp, read_stamp
+from cw_snapshot.same_step.slot import VersionStamp, read_stamp
 from cw_snapshot.same_step.state import devices
 from cw_snapshot.same_step.state.training_state import TrainingState
 
@@ -61,7 +61,7 @@ class MirroredRank:
 
     @property
     def is_stamped(self) -> bool:
-        return Stamp(0, self.step, 1) in map(read_stamp, self._slots)
+        return VersionStamp(0, self.step, 1) in map(read_stamp, self._slots)
 
     def update(self) -> None:
         """Queue the next step's writes. The last tensor is first, since the mirror copies it last."""
@@ -70,7 +70,7 @@ class MirroredRank:
             tensor.copy_(self._values[self.step % 3], non_blocking=True)
 
     def end_step(self) -> None:
-        self.mirror.end_step(Stamp(0, self.step, 1), self.mirror.vote(), overlap=True)
+        self.mirror.end_step(VersionStamp(0, self.step, 1), self.mirror.vote(), overlap=True)
 
     def acknowledge(self) -> int:
         """Wait for a version, and answer as its holder would. Return its slot."""

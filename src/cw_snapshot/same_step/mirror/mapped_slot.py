@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ..slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, Stamp, parse_stamp
+from ..slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, VersionStamp, parse_stamp
 from ..state import devices, marks
 from ..state.training_state import SavedEntry, offsets_trailer
 
@@ -56,10 +56,10 @@ class MappedSlot:
         return self._gpu is not None
 
     @property
-    def stamp(self) -> Stamp | None:
+    def stamp(self) -> VersionStamp | None:
         return parse_stamp(ctypes.string_at(self._address, STAMP_BYTES))
 
-    def set_stamp(self, stamp: Stamp | None) -> None:
+    def set_stamp(self, stamp: VersionStamp | None) -> None:
         self._put(0, stamp.pack() if stamp else NO_STAMP)
 
     def fill(self, entries: Sequence[SavedEntry]) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from ..gate.step_gate import NOT_READY
 from ..plan import UNWATCHED_STEPS
-from ..slot import STAMP_BYTES, Stamp, parse_stamp
+from ..slot import STAMP_BYTES, VersionStamp, parse_stamp
 from ..state import devices
 from ..state.training_state import TrainingState
 from .mapped_slot import MappedSlot, bytes_needed
@@ -45,9 +45,9 @@ class RankMirror:
         self._lock = threading.RLock()
         self._slots: list[MappedSlot] = []
         self._channel: socket.socket | None = None
-        self._made: list[Stamp | None] = [None, None]
+        self._made: list[VersionStamp | None] = [None, None]
         """The version that this process has put into each slot."""
-        self._acknowledged: deque[Stamp | None] = deque(maxlen=2)
+        self._acknowledged: deque[VersionStamp | None] = deque(maxlen=2)
         self._copy: threading.Thread | None = None
         """Stamps a slot once its copy from a GPU has ended."""
         self._stopped = False
@@ -129,7 +129,7 @@ class RankMirror:
                 return NOT_READY
             return newest.step if newest else 0
 
-    def end_step(self, stamp: Stamp, vote: int, *, overlap: bool) -> None:
+    def end_step(self, stamp: VersionStamp, vote: int, *, overlap: bool) -> None:
         """Make the version with this stamp, unless a rank was not ready. Call this right after the update.
 
         :param vote: the lowest vote of all ranks.
@@ -165,7 +165,7 @@ class RankMirror:
             "problem": problem,
         }
 
-    def _save(self, stamp: Stamp, safe_step: int, *, overlap: bool) -> None:
+    def _save(self, stamp: VersionStamp, safe_step: int, *, overlap: bool) -> None:
         begun = time.perf_counter()
         with self._lock:
             if self._stopped or not self._slots:
@@ -196,7 +196,9 @@ class RankMirror:
         self._saved_steps.append(stamp.step)
         self._stalls.append(time.perf_counter() - begun)
 
-    def _finish(self, number: int, stamp: Stamp, copied: Sequence[Any], _tensors: Sequence[Any]) -> None:
+    def _finish(
+        self, number: int, stamp: VersionStamp, copied: Sequence[Any], _tensors: Sequence[Any]
+    ) -> None:
         """:param _tensors: are kept until the copy ends, or the script's stream could reuse their memory."""
         for event in copied:
             event.synchronize()

@@ -5,7 +5,7 @@ A collective of all ranks in which each rank sends (`all_reduce`, `all_gather`, 
 would run it in a replay, and wait for ranks that skip it. So the ranks compare `digest` at the gate.
 
 Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
-tainted tensors to them as `HandedValues` says, so the receivers get true values.
+tainted tensors to them as `ExportedValues` says, so the receivers get true values.
 """
 
 from __future__ import annotations

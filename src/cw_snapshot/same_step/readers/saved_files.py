@@ -27,7 +27,7 @@ from ..journal import StepRecord
 from ..reads_after_step import ReadsAfterStep
 from ..state import marks
 from ..step_log import StepLog
-from .handed_values import NOT_COMPUTED
+from .exported_values import NOT_COMPUTED
 
 MOST_BYTES = 8 << 30
 """The rank reads each file once more for its checksum, while the others wait."""

@@ -16,7 +16,7 @@ import torch
 
 from . import devices, marks
 from .group_counters import Counters, GroupsBeforeStep, assign_counters
-from .iterations import Iterations
+from .optimizer_order import OptimizerOrder
 from .swapped_weights import SwappedWeights
 from .weight_copies import WeightCopies
 
@@ -69,7 +69,7 @@ class TrainingState:
         """The GPUs' events after the last write."""
         self.copied: list[Any] = []
         """The GPUs' events after the mirror's copy of the state."""
-        self.iterations = Iterations(self.lock)
+        self.order = OptimizerOrder(self.lock)
         self.groups_before = GroupsBeforeStep()
         self.counters: Counters = {}
         """What the last step has changed in the optimizers' `param_groups`."""
@@ -101,7 +101,7 @@ class TrainingState:
         self._turn = None
         self._copies = WeightCopies()
         self.groups_before = GroupsBeforeStep()
-        self.iterations = Iterations(self.lock)
+        self.order = OptimizerOrder(self.lock)
 
     def add_average(self, storage: Any) -> None:
         # The operators don't tell what it is an average of: a `mul_` comes first, or one call serves all.
@@ -115,7 +115,7 @@ class TrainingState:
 
     def note_leaves(self, tensors: Sequence[Any]) -> None:
         """Remember those that get a gradient without being parameters, such as an adversarial input."""
-        self.iterations.note_inputs(tensors)
+        self.order.note_inputs(tensors)
         for tensor in tensors:
             if tensor.requires_grad and tensor.is_leaf and not marks.role_of(tensor):
                 self._leaves[id(tensor)] = tensor
@@ -131,7 +131,7 @@ class TrainingState:
     @property
     def why_no_target(self) -> str:
         """Why no replay can go on from the last step with this rank's state, or ""."""
-        return self.iterations.why_no_target or self._swapped.why_no_target
+        return self.order.why_no_target or self._swapped.why_no_target
 
     def has_other_gradients(self) -> bool:
         leaves = list(self._leaves.values())
@@ -182,7 +182,7 @@ class TrainingState:
         """Yield the state after the last step: an entry for each parameter, and then for each average."""
         for at, parameter in enumerate(self.parameters):
             entry = {**self._entry(parameter), "": self._copies.of(parameter)}
-            if (gradient := self.iterations.held.get(id(parameter))) is not None:
+            if (gradient := self.order.held.get(id(parameter))) is not None:
                 entry[_GRADIENT] = gradient
             if self.counters and not at:
                 entry[_COUNTERS] = self.counters
@@ -319,7 +319,7 @@ class TrainingState:
 
     def before_update(self, optimizer: Any, step: int, *, skipping: bool) -> None:
         position = next(at for at, one in enumerate(self.optimizers) if one is optimizer)
-        self.iterations.note_gate(optimizer)
+        self.order.note_gate(optimizer)
         self.groups_before = GroupsBeforeStep(self.optimizers)
         self._turn = step, position, () if skipping else self.parameters
 
@@ -329,7 +329,7 @@ class TrainingState:
         self._former_storages.clear()
         self.counters = self.groups_before.changed()
         if self._turn:
-            self.iterations.end_step(*self._turn)
+            self.order.end_step(*self._turn)
         self._copies.renew()
         self.written = devices.mark_streams(self.parameters)
 
@@ -449,7 +449,7 @@ class TrainingState:
             self.counters = headers.pop(_COUNTERS)[1]
             assign_counters(self.optimizers, self.counters)
         if _GRADIENT in headers and (gradient := entry[""].grad) is not None:
-            entry[_GRADIENT] = self.iterations.held[id(entry[""])] = gradient
+            entry[_GRADIENT] = self.order.held[id(entry[""])] = gradient
 
 
 def _is_average(parameter: Any) -> bool:

@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
 from cw_snapshot.coordinator.recovery import same_step
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
-from cw_snapshot.same_step.slot import Stamp
+from cw_snapshot.same_step.slot import VersionStamp
 from cw_snapshot.snapshot.kernel import work_folder
 
 KEY = bytes(32)
@@ -94,7 +94,7 @@ def test_donors_of_the_first_revision_send_a_whole_file(tmp_path, monkeypatch):
 
 
 def test_a_slot_that_changes_while_it_is_sent_does_not_arrive(tmp_path, monkeypatch):
-    stamps = iter([Stamp(0, 7, 1), None])
+    stamps = iter([VersionStamp(0, 7, 1), None])
     monkeypatch.setattr(transfer, "read_stamp", lambda _: next(stamps))
     with pytest.raises(ConnectionError):
         fetched(tmp_path, [donor(tmp_path, "x", bytes(ENTRY_BYTES))])

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
-from cw_snapshot.same_step.slot import STAMP_BYTES, Stamp
+from cw_snapshot.same_step.slot import STAMP_BYTES, VersionStamp
 
 SIZE = 700_000
 KEY = bytes(range(32))
@@ -38,12 +38,12 @@ class TwoNodes:
     def sender(self, key: bytes = KEY, rank: int = RANK) -> VersionSender:
         return self.opened.enter_context(VersionSender(self.address, key, rank, self.slots, SIZE))
 
-    def write(self, number: int, step: int, rank: int = RANK) -> Stamp:
-        stamp = Stamp(rank, step, 77)
+    def write(self, number: int, step: int, rank: int = RANK) -> VersionStamp:
+        stamp = VersionStamp(rank, step, 77)
         os.pwrite(self.slots[number], stamp.pack() + os.urandom(SIZE - STAMP_BYTES), 0)
         return stamp
 
-    def held_stamps(self) -> list[Stamp]:
+    def held_stamps(self) -> list[VersionStamp]:
         return [slot.stamp for slot in folders.whole_slots(self.holder_state, "job")]
 
 

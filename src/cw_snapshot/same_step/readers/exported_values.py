@@ -24,7 +24,7 @@ MOST_BYTES = 8 << 20
 NOT_COMPUTED = "reads a tensor that was not computed, because its step was skipped"
 
 
-class HandedValues:
+class ExportedValues:
     """Journals the values in the first run, and supplies them in a replay."""
 
     def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:

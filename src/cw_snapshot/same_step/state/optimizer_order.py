@@ -52,7 +52,7 @@ class _LeftGradient:
         return bool(getattr(marks.storage_of(gradient), "cw_cleared", 0) <= self._step)
 
 
-class Iterations:
+class OptimizerOrder:
     """Follows the order of the optimizers. With a single optimizer it does nothing else."""
 
     def __init__(self, lock: threading.Lock) -> None:
