@@ -46,10 +46,10 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
                 "FullyShardedDataParallel keeps weights where the hook can't rescue them; "
                 "DDP and `fully_shard` work"
             )
-        if "DeepSpeedEngine" in _classes(module) and (
-            why := why_engine_unsupported(module, mirrored=mirrored)
-        ):
-            return why
+        if "DeepSpeedEngine" in _classes(module):
+            why = why_engine_unsupported(module, mirrored=mirrored)
+            if why:
+                return why
         if any(
             one is not None and not isinstance(one, torch.distributed.ProcessGroup)
             for _, one in _hooks(module)
@@ -68,7 +68,8 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
 
 def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
     """Return why no death of a job with this engine of DeepSpeed could be survived, or ""."""
-    kind, optimizer = type(engine), type(engine.optimizer).__name__
+    kind = type(engine)
+    optimizer = type(engine.optimizer).__name__
     causes = [
         name for asks, name in _DEEPSPEED_OPTIONS.items() if hasattr(kind, asks) and getattr(engine, asks)()
     ]

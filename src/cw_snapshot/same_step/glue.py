@@ -72,7 +72,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         super().__init__()
         self._log, self._state, self._late, self._kept = log, state, late, kept
         self.collectives = collectives.SkippedCollectives(log)
-        self.exported, self.files = ExportedValues(log, late), SavedFiles(log, late)
+        self.exported = ExportedValues(log, late)
+        self.files = SavedFiles(log, late)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
@@ -161,7 +162,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         self, kind: str, all_send: bool, call: _OperatorCall, inputs: list[Any], written: list[Any]
     ) -> Any:
         """Follow a random operator or a collective. Their results are not the same on all replicas."""
-        log, name = self._log, _traits(call.operator)[0]
+        log = self._log
+        name = _traits(call.operator)[0]
         if any(is_running_value(one, log.step) for one in written):
             log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
         if kind == "random":
@@ -177,11 +179,13 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _drawn(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a random operator, and the generators as it leaves them."""
-        log, before = self._log, results.random_states()
+        log = self._log
+        before = results.random_states()
         own = [one for one in (*call.args, *call.keywords.values()) if isinstance(one, torch.Generator)]
         hollow = marks.HOLLOW in map(marks.level_of, inputs)
         result = self._journaled(name, call, inputs, written)
-        note = log.expect(key := (name, "generators"), name)
+        key = name, "generators"
+        note = log.expect(key, name)
         if note is not None and (log.skipping or hollow):
             results.set_random_states(note[0])
             for generator, state in zip(own, note[1]):
@@ -196,7 +200,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _exchanged(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a collective that all ranks skip. It may still be running, so no value is read."""
-        log, returns_work = self._log, call.operator.namespace == "c10d"
+        log = self._log
+        returns_work = call.operator.namespace == "c10d"
         self._late.note(inputs, name, written)
         note = log.expect(name, name)
         self.collectives.note_skippable(call.operator, call.args, call.keywords)

@@ -198,8 +198,9 @@ class RankHook:
 
     def _note_counters(self) -> None:
         """Begin a step's notes with what the last update has changed in `param_groups`, or repeat that."""
-        log, state = self.log, self.state
-        if log.skipping and log.expects(_COUNTERS):
+        log = self.log
+        state = self.state
+        if log.skipping and log.is_next(_COUNTERS):
             state.counters = log.expect(_COUNTERS, STEP)
             assign_counters(state.optimizers, state.counters)
         if state.counters:

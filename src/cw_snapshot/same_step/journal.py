@@ -76,8 +76,8 @@ class StepJournal:
         self._whole = self._whole - steps
         for step in filter(self.records.__contains__, steps):
             old = self.records[step]
-            self.records[step] = short = old._replace(buffers=[], large_results={})
-            self.bytes -= old.size - short.size
+            self.records[step] = old._replace(buffers=[], large_results={})
+            self.bytes -= old.size - self.records[step].size
 
     @property
     def first_step(self) -> int:

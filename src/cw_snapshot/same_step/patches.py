@@ -319,7 +319,8 @@ def install() -> RankHook:
         setattr(torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
     for name in _READERS:
         setattr(torch.Tensor, name, patches.as_reader(name))
-    torch.save = torch.serialization.save = patches.as_save("torch.save", torch.save, "obj", "f")
+    torch.save = patches.as_save("torch.save", torch.save, "obj", "f")
+    torch.serialization.save = torch.save
     torch.Tensor.data = patches.as_data(torch._C.TensorBase.data)
     torch.utils.swap_tensors = patches.as_swap(torch.utils.swap_tensors)
     torch.distributed.Work.wait = patches.as_wait(torch.distributed.Work.wait)

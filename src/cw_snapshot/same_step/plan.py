@@ -121,7 +121,8 @@ def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Versio
             f"the state of rank {tokens.index({})} has no replica, and no living node has a version of it "
             "from the mirror"
         )
-    if not (common := set(tokens[0]).intersection(*tokens)):
+    common = set(tokens[0]).intersection(*tokens)
+    if not common:
         raise RollbackNeededError("the mirror has no step of which all ranks' versions have survived")
     target = max(common)
     # Also the stops after the target count: such a stop may be the discovery of earlier, unseen changes.
@@ -145,8 +146,8 @@ def _plan_with_donors(
     stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
     start, why = _start(stops, target)
     for report in survivors.values():
-        if report["step"] == target and (why_not := report.get("no_target")):
-            raise RollbackNeededError(f"no replay can go on from step {target}: {why_not}")
+        if report["step"] == target and report.get("no_target"):
+            raise RollbackNeededError(f"no replay can go on from step {target}: {report['no_target']}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
     newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
     if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):

@@ -42,7 +42,8 @@ class RankRescue:
         if hook.mirror:
             hook.mirror.stop()
         if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
-            distrust = unusable = "the rank's last replay is not proven yet"
+            distrust = "the rank's last replay is not proven yet"
+            unusable = distrust
         else:
             seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
             self.stopped = self.stopped or hook.update.acquire(timeout=seconds)

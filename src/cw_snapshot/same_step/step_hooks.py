@@ -19,7 +19,8 @@ def can_move(optimizer: Any) -> bool:
 
 
 def step_then_hooks(step: Callable[[], Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
-    hooks, optimizer._optimizer_step_post_hooks = optimizer._optimizer_step_post_hooks, OrderedDict()
+    hooks = optimizer._optimizer_step_post_hooks
+    optimizer._optimizer_step_post_hooks = OrderedDict()
     try:
         result = step()
     finally:

@@ -117,10 +117,6 @@ class StepLog:
         """Tell whether the first run has made this call at this point."""
         return len(self.notes) < len(self._expected) and bool(self._expected[len(self.notes)][0] == key)
 
-    def expects(self, key: Any) -> bool:
-        """Tell whether the first run's next note has this key."""
-        return len(self.notes) < len(self._expected) and self._expected[len(self.notes)][0] == key
-
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""
         if len(self.notes) >= len(self._expected):

@@ -51,7 +51,8 @@ class SkippedCollectives:
 
     def __init__(self, log: StepLog) -> None:
         self._log = log
-        self._step = self._count = 0
+        self._step = 0
+        self._count = 0
         self._skipped: list[object] = []
 
     def count(self, operator: Any, args: Any, keywords: Any) -> bool:
@@ -62,7 +63,9 @@ class SkippedCollectives:
         if _group_of(operator, args, keywords).size() != dist.get_world_size():
             return False
         if self._step != self._log.step:
-            self._step, self._count, self._skipped = self._log.step, 0, []
+            self._step = self._log.step
+            self._count = 0
+            self._skipped = []
         self._count += 1
         return True
 

@@ -28,8 +28,10 @@ class ExportedValues:
     """Journals the values in the first run, and supplies them in a replay."""
 
     def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
-        self._log, self._late = log, late
-        self._step = self._room = 0
+        self._log = log
+        self._late = late
+        self._step = 0
+        self._room = 0
         self._loans: dict[int, tuple[Any, str]] = {}
         """For each array on memory that stays tainted, a weak reference and the reader's name."""
 
@@ -42,7 +44,8 @@ class ExportedValues:
         self._late.note(tensors, reader)
         note = log.expect(reader, reader)
         if self._step != log.step:
-            self._step, self._room = log.step, MOST_BYTES
+            self._step = log.step
+            self._room = MOST_BYTES
         self._room -= sum(one.nbytes for one in tensors)
         for at, tensor in enumerate(tensors):
             if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
@@ -68,7 +71,8 @@ class ExportedValues:
 
     def read(self, tensor: Any, reader: str, call: Callable[[], Any]) -> Any:
         """Run `numpy` or `tolist` of a tainted tensor."""
-        log, journaled = self._log, False
+        log = self._log
+        journaled = False
         with torch._C._DisableTorchDispatch():  # these methods copy with operators of their own
             with log.guard:
                 journaled = self.supply([tensor], reader, compare=True)
@@ -80,14 +84,18 @@ class ExportedValues:
 
     def check_loans(self) -> None:
         """Call this at the gate. The optimizer's step would change what such an array shows."""
-        loans, self._loans = self._loans, {}
+        loans = self._loans
+        self._loans = {}
         for _, reader in list(loans.values()):
             self._log.cannot_skip(f"the script keeps an array of weights, gradients or activations: {reader}")
 
     def _lend(self, tensor: Any, array: Any, reader: str) -> None:
-        log, storage = self._log, marks.storage_of(tensor)
+        log = self._log
+        storage = marks.storage_of(tensor)
         # A replay's storage may be smaller than the first run's, so the first run decides.
-        if (whole := log.expect(key := (reader, "whole"), reader)) is None:
+        key = reader, "whole"
+        whole = log.expect(key, reader)
+        if whole is None:
             whole = (
                 not marks.role_of(tensor)
                 and tensor.is_contiguous()

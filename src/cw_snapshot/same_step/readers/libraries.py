@@ -47,11 +47,14 @@ class LibraryPatches:
     """Wraps functions of the libraries that the script has imported so far."""
 
     def __init__(self, as_save: Callable[..., Any], as_generate: Callable[..., Any]) -> None:
-        self._as_save, self._as_generate = as_save, as_generate
-        self._saves = self._generates = False
+        self._as_save = as_save
+        self._as_generate = as_generate
+        self._saves = False
+        self._generates = False
 
     def renew(self) -> None:
-        if not self._saves and (plain := getattr(sys.modules.get("safetensors.torch"), "save_file", None)):
+        plain = getattr(sys.modules.get("safetensors.torch"), "save_file", None)
+        if plain and not self._saves:
             self._saves = True
             patched = self._as_save("safetensors' save_file", plain, "tensors", "filename")
             for holder in gc.get_referrers(plain):  # modules have imported it by name

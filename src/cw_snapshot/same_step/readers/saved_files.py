@@ -69,15 +69,18 @@ def _times_of(path: str) -> _FileTimes | None:
 
 
 def _written(path: str) -> tuple[int, int, int] | None:
-    return times.written if (times := _times_of(path)) else None
+    times = _times_of(path)
+    return times.written if times else None
 
 
 def _checksums(path: str) -> Iterator[int]:
     """Yield the checksum of ever more of a file, and last that of all."""
-    yield (checksum := 0)
+    checksum = 0
+    yield checksum
     with Path(path).open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
-            yield (checksum := zlib.crc32(chunk, checksum))
+            checksum = zlib.crc32(chunk, checksum)
+            yield checksum
 
 
 def _is_local(path: str) -> bool:
@@ -96,11 +99,13 @@ class SavedFiles:
     """Runs a save and notes its file, or skips it."""
 
     def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
-        self._log, self._late = log, late
+        self._log = log
+        self._late = late
         self.saver = ""
         """The function that is saving to a path now."""
         self._is_tainted = False
-        self._step = self._count = 0
+        self._step = 0
+        self._count = 0
         self._last: dict[str, _FileTimes] = {}
         """Each file as this rank's last save has left it."""
         self._of_step: dict[str, str] = {}
@@ -121,13 +126,18 @@ class SavedFiles:
         log = self._log
         with log.guard:
             if self._step != log.step:
-                self._step, self._count = log.step, 0
+                self._step = log.step
+                self._count = 0
             self._count += 1
-            key, path = (saver, self._count), os.path.realpath(os.fsdecode(name))
+            key = (saver, self._count)
+            path = os.path.realpath(os.fsdecode(name))
             if log.skipping and log.is_next(key):
-                log.notes.append((key, note := log.expect(key, saver)))
+                note = log.expect(key, saver)
+                log.notes.append((key, note))
                 return self._skip(note, path)
-            before, self.saver, self._is_tainted = _times_of(path), saver, False
+            before = _times_of(path)
+            self.saver = saver
+            self._is_tainted = False
             self.note_read(marks.tensors_in(value))  # a refusal comes before the file is emptied
         try:
             result = call()
@@ -145,13 +155,16 @@ class SavedFiles:
 
     def check_step(self) -> None:
         """Call this at the gate."""
-        saved, self._of_step = self._of_step, {}
+        saved = self._of_step
+        self._of_step = {}
         for path, saver in saved.items():
             if path not in self._last or _written(path) != self._last[path].written:
                 self._log.cannot_skip(f"the script moves or changes {path}, which {saver} has written")
 
     def _describe(self, saver: str, path: str, before: _FileTimes | None) -> SavedFile | None:
-        log, last, now = self._log, self._last.pop(path, None), _times_of(path)
+        log = self._log
+        last = self._last.pop(path, None)
+        now = _times_of(path)
         if last and (not before or before.written != last.written):  # so would a replay, before it skips
             log.cannot_skip(f"{saver} writes {path} again, which was removed or changed")
         if now is None or now.written[1] > MOST_BYTES:
@@ -177,7 +190,8 @@ class SavedFiles:
         return SavedFile(path, size, checksum, last is not None and last == before)
 
     def _skip(self, note: SavedFile, path: str) -> None:
-        if (found := _written(note.path)) is None or found != self._intact.get(note.path):
+        found = _written(note.path)
+        if found is None or found != self._intact.get(note.path):
             self._log.refuse(f"{note.path} was removed or changed, and its save was to be skipped")
         if self._copies.setdefault(note.path, path) != path:
             self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
@@ -191,7 +205,8 @@ class SavedFiles:
 
     def check_for(self, records: Mapping[int, StepRecord], target: int) -> Callable[[int], bool]:
         """Return a test whether the saves after a step, up to `target`, can be skipped now."""
-        self._intact, self._copies = {}, {}
+        self._intact = {}
+        self._copies = {}
         return _FileCheck(records, target, self._intact).all_there_after
 
 
@@ -221,7 +236,8 @@ class _FileCheck:
         return all(self._is_intact(saved, deadline) for saved in newest.values())
 
     def _is_intact(self, saved: SavedFile, deadline: float) -> bool:
-        path, now = saved.path, _written(saved.path)
+        path = saved.path
+        now = _written(saved.path)
         if path not in self._reading or self._reading[path][0] != now:
             self._reading[path] = now, _checksums(path), -1
         _, rest, checksum = self._reading[path]

@@ -69,6 +69,7 @@ def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
 def _groups(optimizers: Sequence[Any]) -> list[dict[str, Any]]:
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     for optimizer in optimizers:
-        if others := [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]:
+        others = [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]
+        if others:
             groups += [optimizer.state, *(one for one in others if isinstance(one, dict))]
     return groups

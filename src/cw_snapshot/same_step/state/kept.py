@@ -282,7 +282,8 @@ class KeptTensors:
 
     def take_written_weights(self) -> list[Any]:
         """Return the weights and averages that regions have written through `.data` since the last call."""
-        written, self._written_weights = self._written_weights, []
+        written = self._written_weights
+        self._written_weights = []
         return written
 
     def _note_written(self, tensor: Any) -> None:

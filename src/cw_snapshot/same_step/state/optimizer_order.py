@@ -21,7 +21,8 @@ import torch
 from . import marks
 
 _MOST_TURNS = 16
-_FIRST_WALKS, _WALK_EVERY = 64, 17
+_FIRST_WALKS = 64
+_WALK_EVERY = 17
 """A walk through a graph costs milliseconds. A prime, so that no pass of an iteration is always left out."""
 _GRAPH = "a backward pass uses a graph from before another optimizer's step"
 _CHANGED = "gradients from before one optimizer's step are used again before the next one"
@@ -39,7 +40,9 @@ class _LeftGradient:
     """A gradient that has outlived a step."""
 
     def __init__(self, parameter: Any, step: int) -> None:
-        self.parameter, self._gradient, self._step = parameter, weakref.ref(parameter.grad), step
+        self.parameter = parameter
+        self._gradient = weakref.ref(parameter.grad)
+        self._step = step
         self.storage = id(marks.storage_of(parameter.grad))
         self.outlived: set[int] = set()
         """The optimizers that have stepped since."""
@@ -115,7 +118,8 @@ class OptimizerOrder:
     def note_gate(self, optimizer: Any) -> None:
         """Learn which gradients from earlier steps an optimizer is about to use."""
         for parameter in _parameters(optimizer) if self._left else ():
-            if (left := self._left.pop(id(parameter), None)) and left.remains():
+            left = self._left.pop(id(parameter), None)
+            if left and left.remains():
                 for earlier in left.outlived:
                     if left.touched or left.storage in self._touched:
                         self._blocked.setdefault(earlier, _CHANGED)
@@ -129,7 +133,8 @@ class OptimizerOrder:
         """
         self._turns.append(_Turn(step, optimizer, torch.autograd._get_sequence_nr()))
         self._several = any(one.optimizer != optimizer for one in self._turns)
-        earlier, self._left = self._left, {}
+        earlier = self._left
+        self._left = {}
         for parameter in parameters if self._several else ():
             # The hook does not follow those of the first step, and would not see them cleared.
             if parameter.grad is not None and marks.role_of(parameter.grad):
@@ -160,7 +165,8 @@ def _oldest_node(roots: Sequence[Any]) -> float:
     todo = [one.grad_fn for one in roots]
     seen = set()
     while todo:
-        if (node := todo.pop()) is not None and node not in seen:
+        node = todo.pop()
+        if node is not None and node not in seen:
             seen.add(node)
             todo += (following for following, _ in node.next_functions)
     return float(min((node._sequence_nr() for node in seen), default=float("inf")))

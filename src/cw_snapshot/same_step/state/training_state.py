@@ -26,7 +26,8 @@ _VERSION = operator.attrgetter("_version")
 _TURNS = 8
 """Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
 _SMALL_BUFFER_BYTES = 1 << 16
-_GRADIENT, _COUNTERS = "gradient", "counters"
+_GRADIENT = "gradient"
+_COUNTERS = "counters"
 """The names of the parts that an entry has only after some steps."""
 
 
@@ -182,8 +183,8 @@ class TrainingState:
         """Yield the state after the last step: an entry for each parameter, and then for each average."""
         for at, parameter in enumerate(self.parameters):
             entry = {**self._entry(parameter), "": self._copies.of(parameter)}
-            if (gradient := self.order.held.get(id(parameter))) is not None:
-                entry[_GRADIENT] = gradient
+            if id(parameter) in self.order.held:
+                entry[_GRADIENT] = self.order.held[id(parameter)]
             if self.counters and not at:
                 entry[_COUNTERS] = self.counters
             yield self._swapped.unswapped(entry)
@@ -448,8 +449,10 @@ class TrainingState:
         if _COUNTERS in headers:
             self.counters = headers.pop(_COUNTERS)[1]
             assign_counters(self.optimizers, self.counters)
-        if _GRADIENT in headers and (gradient := entry[""].grad) is not None:
-            entry[_GRADIENT] = self.order.held[id(entry[""])] = gradient
+        gradient = entry[""].grad
+        if _GRADIENT in headers and gradient is not None:
+            entry[_GRADIENT] = gradient
+            self.order.held[id(entry[""])] = gradient
 
 
 def _is_average(parameter: Any) -> bool:
@@ -461,8 +464,10 @@ def _is_average(parameter: Any) -> bool:
 
 def _whole_tensors(references: Sequence[Any]) -> list[Any]:
     """Return the bytes of each storage that still exists, as a tensor."""
-    storages = [storage for one in references if (storage := one()) is not None]
-    return [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages]
+    storages = (one() for one in references)
+    return [
+        torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages if one is not None
+    ]
 
 
 def _values(entry: Any) -> Any:

@@ -38,7 +38,8 @@ class WeightCopies:
 
     def fits(self, parameter: Any) -> bool:
         """Tell whether a parameter has a copy, and still has its shape and type."""
-        part, copy = marks.local(parameter), self.of(parameter)
+        part = marks.local(parameter)
+        copy = self.of(parameter)
         return parameter in self and (part.shape, part.dtype) == (copy.shape, copy.dtype)
 
     def renew(self) -> None:
