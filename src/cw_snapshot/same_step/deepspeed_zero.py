@@ -1,7 +1,7 @@
 """Follows DeepSpeed's ZeRO in stages 1 and 2, for a job with the mirror. It does not import DeepSpeed.
 
     the engine's `backward`           a region, with its reduction of the gradients
-    the ZeRO optimizer's `step`       a region whose result is that optimizer's and its loss scaler's scalars
+    the ZeRO optimizer's `step`       a region whose result is the scalars of that optimizer and of its parts
     the rest of the engine's `step`   glue, so its counters and its scheduler advance by themselves
 
 The gate follows the update, since the record must have the norm and the overflow that the update finds. So a
@@ -18,17 +18,18 @@ from typing import Any, Callable, Protocol
 
 import torch
 
+from .frameworks import DEEPSPEED_VERSION, deepspeed_version, why_engine_unsupported
 from .hook import STEP, RankHook
 from .plan import UNWATCHED_STEPS
 from .regions import SHARDED_UPDATE
 from .state import marks
 from .state.watch import SCALARS
 
-_CHECK_EVERY = 64
 _MOST_DEPTH = 5
 _NORM = "_global_grad_norm"
-_WITHOUT_EFFECT = ("timers", "_backward_hook_state")
-"""The first only serves the log. The first backward pass after a forward pass resets the second."""
+_JOURNALED_PARTS = ("loss_scaler", "_backward_hook_state")
+_CLOCKS = "timers"
+"""They differ in every run. The accepted version only starts, stops and logs them."""
 
 
 class RegionPatches(Protocol):
@@ -51,7 +52,7 @@ class DeepSpeedPatches:
         self._hook = patches.hook
         self._is_installed = False
         self._other_state: dict[int, dict[str, Any]] = {}
-        """What each ZeRO optimizer had at its last check, by its id."""
+        """What each ZeRO optimizer had at its first check, by its id."""
 
     def install(self) -> None:
         """Patch DeepSpeed's classes, if the script has imported them."""
@@ -59,17 +60,33 @@ class DeepSpeedPatches:
             return
         self._is_installed = True
         engine = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
+        # A pipeline, or a script that calls the model itself, is seen nowhere else.
+        name = "_take_model_step" if hasattr(engine, "_take_model_step") else "step"
+        setattr(engine, name, self._as_checked(getattr(engine, name)))
+        if deepspeed_version() != DEEPSPEED_VERSION:
+            return
         optimizer = sys.modules["deepspeed.runtime.zero.stage_1_and_2"].DeepSpeedZeroOptimizer
         fragment = sys.modules["deepspeed.utils.tensor_fragment"].tensor_fragment
         engine.backward = self._as_backward(engine.backward)
         optimizer.step = self._as_step(optimizer.step)
-        if hasattr(fragment, "get_lp_grad_fragment"):
-            fragment.get_lp_grad_fragment = self._as_gradient_reader(fragment.get_lp_grad_fragment)
+        fragment.get_lp_grad_fragment = self._as_gradient_reader(fragment.get_lp_grad_fragment)
         engine.cw_adapted = True
 
     @property
     def _follows(self) -> bool:
         return self._patches.in_glue and not self._hook.ban and torch.distributed.get_world_size() > 1
+
+    def _as_checked(self, plain: Callable[..., Any]) -> Any:
+        @functools.wraps(plain)
+        def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._follows:
+                with self._hook.log.guard:
+                    why = why_engine_unsupported(engine, mirrored=bool(self._hook.mirror))
+                    if why:
+                        self._hook.log.forbid(why, at_line=False)
+            return plain(engine, *args, **kwargs)
+
+        return patched
 
     def _as_backward(self, plain: Callable[..., Any]) -> Any:
         region = self._patches.as_region("backward", plain)
@@ -113,7 +130,7 @@ class DeepSpeedPatches:
 
         def update_and_report() -> list[dict[str, Any]]:
             update()
-            return [_scalars(zero), _scalars(zero.loss_scaler)]
+            return list(map(_scalars, _journaled(zero)))
 
         hook.meet_optimizer(zero.optimizer)
         with self._patches.region(STEP):
@@ -122,13 +139,11 @@ class DeepSpeedPatches:
             hook.state.await_copy()
             if self._patches.journals:
                 scalars = hook.regions.run(SHARDED_UPDATE, update_and_report, ())
-                for owner, values in zip((zero, zero.loss_scaler), scalars) if log.skipping else ():
+                for owner, values in zip(_journaled(zero), scalars) if log.skipping else ():
                     vars(owner).update(values)
             else:
                 update()
-            if not log.skipping and (
-                UNWATCHED_STEPS - 1 <= log.step <= 2 * UNWATCHED_STEPS or log.step % _CHECK_EVERY == 0
-            ):
+            if not log.skipping and log.step >= UNWATCHED_STEPS - 1:
                 with log.guard:
                     self._check_other_state(zero)
             with hook.stepping(zero.optimizer, lambda: None):
@@ -137,16 +152,22 @@ class DeepSpeedPatches:
     def _check_other_state(self, zero: Any) -> None:
         """Ban the job unless the optimizer's containers and parts end each step as they ended the others.
 
-        A replay leaves them as they are. Other versions and options of DeepSpeed may count in them.
+        A replay leaves them as they are. Options of DeepSpeed that have never run here may count in them.
         """
-        left_out = {*_scalars(zero), "loss_scaler", *_WITHOUT_EFFECT}
-        parts = ((name, one) for name, one in vars(zero).items() if name not in left_out)
-        now = {name: list(_plain_leaves(one, {id(zero)}, _MOST_DEPTH)) for name, one in parts}
+        now = {}
+        for owner in _journaled(zero):
+            for name in vars(owner).keys() - {*_scalars(owner), *_JOURNALED_PARTS, _CLOCKS}:
+                leaves = _plain_leaves(vars(owner)[name], {id(zero)}, _MOST_DEPTH)
+                now[f"{type(owner).__name__}.{name}"] = list(leaves)
         before = self._other_state.setdefault(id(zero), now)
-        if name := next((name for name, leaves in now.items() if before.get(name) != leaves), ""):
-            self._hook.log.forbid(
-                f"{type(zero).__name__}.{name} changes from step to step, and is not mirrored", at_line=False
-            )
+        if now != before:
+            name = min(one for one in {*now, *before} if now.get(one) != before.get(one))
+            self._hook.log.forbid(f"{name} changes from step to step, and is not mirrored", at_line=False)
+
+
+def _journaled(zero: Any) -> list[Any]:
+    """Return the objects whose scalars a replay sets after each update."""
+    return [zero, *(getattr(zero, name) for name in _JOURNALED_PARTS)]
 
 
 def _scalars(owner: Any) -> dict[str, Any]:

@@ -2,8 +2,8 @@
 
 `fully_shard` over all ranks, `ZeroRedundancyOptimizer` and DeepSpeed's ZeRO in stages 1 and 2 are banned in
 the first step unless the job has the mirror, since their state has no replica. `FullyShardedDataParallel`,
-the rest of DeepSpeed, and a DDP communication hook with its own state are always banned, since the hook can't
-rescue that state.
+the rest and other versions of DeepSpeed, and a DDP communication hook with its own state are always banned,
+since the hook can't rescue that state.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from .state.training_state import TrainingState
 from .step_log import StepLog
 
 _NO_REPLICA = "so the part on a dead node has no replica; start the job with `--mirror`"
+DEEPSPEED_VERSION = "0.20.4"
+"""The only one that has run. What a replay may skip depends on DeepSpeed's internals."""
 _DEEPSPEED_OPTIONS = {
     "zero_cpu_offload": "offloading",
     "zero_optimization_partition_weights": "ZeRO stage 3",
@@ -66,8 +68,18 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     return ""
 
 
+def deepspeed_version() -> str:
+    """Return the version that the script has imported. A build from git has its commit after a `+`."""
+    return str(getattr(sys.modules.get("deepspeed"), "__version__", "of an unknown version"))
+
+
 def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
     """Return why no death of a job with this engine of DeepSpeed could be survived, or ""."""
+    if deepspeed_version() != DEEPSPEED_VERSION:
+        return (
+            f"DeepSpeed {deepspeed_version()} may keep state where the hook can't rescue it; "
+            f"install deepspeed=={DEEPSPEED_VERSION}, whose ZeRO stages 1 and 2 work with `--mirror`"
+        )
     kind = type(engine)
     optimizer = type(engine.optimizer).__name__
     causes = [

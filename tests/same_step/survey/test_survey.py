@@ -81,3 +81,31 @@ def test_none_is_wrong_or_says_ready_and_rolls_back(trials, tmp_path, script):
         assert EXPECTED[script] == "rollback" or "its last step can't be skipped" in verdict, verdict
     elif verdict == "ready":
         assert EXPECTED[script] == "same step"
+
+
+def test_the_survey_installs_the_deepspeed_that_the_hook_accepts():
+    source = (PROJECT / "src/cw_snapshot/same_step/frameworks.py").read_text()
+    installed = re.findall(r"deepspeed==(\S+)", (PROJECT / "scripts/survey").read_text())
+    assert installed == re.findall(r'(?m)^DEEPSPEED_VERSION = "(.+)"', source)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("settings", "why"),
+    [
+        ("KIND=plain", "start the job with `--mirror`"),
+        ("KIND=stage-0 MIRROR=1", "DeepSpeed with ZeRO stage 0"),
+        ("KIND=offloading MIRROR=1", "DeepSpeed with offloading"),
+        ("KIND=pipeline MIRROR=1", "DeepSpeed with PipelineEngine"),
+        ("KIND=other-version MIRROR=1", "DeepSpeed 0.20.5 may keep state"),
+        ("KIND=counts MIRROR=1", "DeepSpeedZeroOptimizer.overflows changes from step to step"),
+    ],
+)
+def test_an_engine_that_is_not_followed_is_banned_and_trains_on(trials, tmp_path, settings, why):
+    words = [str(tmp_path), "never", "../deepspeed_engines", *settings.split()]
+    print(json.dumps(words), file=trials.stdin, flush=True)
+    outcome = json.loads(trials.stdout.readline())
+    assert "error" not in outcome, outcome["error"]
+    assert outcome["losses"] == outcome["undisturbed"]
+    assert all(why in log for log in outcome["logs"]), outcome["logs"]
