@@ -110,6 +110,11 @@ def save(step):
         (folder / "part").rename(path)
     elif has("safetensors"):
         save_file(module.state_dict(), filename=path)
+    elif has("if-absent"):
+        if not path.exists():
+            torch.save(state, path)
+        else:
+            torch.save(module.state_dict(), folder / "other.pt")
     else:
         if has("removes-first"):
             path.unlink(missing_ok=True)
@@ -146,7 +151,7 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
             dist.barrier()
             values.append(torch.load(folder / "last.pt")["model"]["0.weight"].sum())
         optimizer.step()
-        if has("keeps-view") and step == 9:
+        if has("keeps-view") and step == (12 if has("for-long") else 9):
             values.append(next(view).sum())
             del view
         print(step, *(float(one).hex() for one in values), file=log)

@@ -88,6 +88,8 @@ def one_model():
         if has("samples") and rank == 0 and step % 8 == 1:
             with torch.no_grad():
                 values.append(average(features).sum())
+        if has("decay"):
+            module.query[0].weight.detach().mul_(0.99)
         if has("swap") and (step == 15 or (step == 9 and not has("once"))):
             with torch.no_grad():
                 module.query[0].weight.mul_(1.1)

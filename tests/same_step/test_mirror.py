@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.same_step.replay import slow
+from tests.support.same_step.replay import skipped, slow
 
 
 @pytest.mark.parametrize(
@@ -25,6 +25,10 @@ def test_the_job_goes_on_from_the_newest_whole_version(trial, case, target, agai
     assert "skipped" in outcome, outcome.get("rollback") or outcome["refusals"]
     assert {steps[-1] for steps in outcome["skipped"]} == {target}
     assert outcome["computed_again"] == again
+
+
+def test_a_rescue_right_after_an_operators_write_does_not_take_it_for_a_native_one(trial):
+    assert skipped(trial("gate mirror unsynchronized rescued-in-write")) == (5, 15)
 
 
 @pytest.mark.slow

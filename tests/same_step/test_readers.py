@@ -23,7 +23,8 @@ from tests.support.same_step.replay import skipped, slow
         slow("sample too-much", 10),
         slow("sample written-later", 10),
         slow("sample numpy-write", 10),
-        slow("keeps-view", 10),
+        slow("keeps-view", 11),
+        slow("keeps-view for-long", 14),
         slow("memory", 5),
         slow("save safetensors", 5),
         slow("save other-names", 5),
@@ -73,6 +74,11 @@ def test_a_collective_that_is_tainted_on_one_rank_is_told_beforehand(trial):
 @pytest.mark.slow
 def test_a_replay_that_removes_the_file_which_it_would_skip_is_refused(trial):
     assert "6.pt was removed or changed" in trial("backward readers.py save removes-first")["refusals"][0]
+
+
+@pytest.mark.slow
+def test_another_save_in_a_replay_does_not_get_the_first_runs_file(trial):
+    assert "has made another save" in trial("backward readers.py save if-absent")["refusals"][0]
 
 
 @pytest.mark.slow

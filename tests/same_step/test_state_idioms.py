@@ -57,8 +57,14 @@ def test_a_first_write_of_the_weights_in_the_interrupted_call_is_a_rollback(tria
     assert "changes the weights" in trial("forward", "first-write gather-between")["rollback"]
 
 
-def test_a_death_after_the_first_evaluation_with_other_weights_is_an_early_rollback(trial):
-    assert "changed the weights for a call, and back" in trial("backward", "swap once")["rollback"]
+def test_a_death_after_the_first_evaluation_with_other_weights_loses_no_step(trial):
+    assert skipped(trial("backward", "swap once")) == (5, 15)
+
+
+def test_a_swap_of_weights_that_have_no_copy_is_told_beforehand(trial):
+    outcome = trial("backward", "swap decay")
+    assert "changed the weights for a call, and back" in outcome["rollback"]
+    assert "a death in such a step is a rollback" in outcome["doubt"]
 
 
 def test_one_element_that_forward_writes_from_a_ranks_own_data_has_no_replica(trial):

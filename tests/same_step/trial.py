@@ -27,7 +27,7 @@ import torch
 import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from cw_snapshot.same_step import journal, patches, waiting
+from cw_snapshot.same_step import glue, journal, patches, waiting
 from cw_snapshot.same_step.control import RankControl
 from cw_snapshot.same_step.gate.step_gate import StepGate
 from cw_snapshot.same_step.mirror.rank_mirror import MIRROR_VARIABLE
@@ -178,7 +178,9 @@ class Trial:
         def then_note():
             next_step()
             if hook.log.step == self.step - 1:
-                publish(file, RankControl(hook).on_status([])["obstacle"])
+                status = RankControl(hook).on_status([])
+                publish(file, status["obstacle"])
+                publish(file.with_name(file.name.replace("obstacle", "doubt")), status.get("doubt", ""))
 
         hook.log.next_step = then_note
 
@@ -210,6 +212,16 @@ class Trial:
                 time.sleep(self.rank_seconds)
             return voted
 
+        def stop_after_write(call):
+            result = run_operator(call)
+            if hook.log.step == self.step and call.operator is torch.ops.aten.add_.Tensor:
+                stuck.set()
+                time.sleep(self.rank_seconds)
+            return result
+
+        if "rescued-in-write" in self.habits:
+            run_operator = glue._OperatorCall.__call__
+            glue._OperatorCall.__call__ = stop_after_write
         if "held" in self.habits and rank == self.world - 1:  # the replay reads the last donor's file
             pass_through, StepGate.pass_through = StepGate.pass_through, never_return
         patches.await_if_peer_lost = waiting.await_recovery = wait
@@ -310,6 +322,7 @@ class Trial:
         if reason := self.rescue_and_plan(self.start("death", self.die_or_survive)):
             outcome["rollback"] = reason
         outcome["obstacle"] = max(json.loads(one.read_text()) for one in self.folder.glob("death/obstacle-?"))
+        outcome["doubt"] = max(json.loads(one.read_text()) for one in self.folder.glob("death/doubt-?"))
         if not reason:
             files = [self.folder / "death" / name for name in self.journals.values()]
             outcome["journal_bytes"] = max(file.stat().st_size for file in files)

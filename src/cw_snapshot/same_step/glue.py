@@ -82,21 +82,24 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if self._log.ban:
             return operator(*args, **call.keywords)
         with self._log.guard:
+            written = call.written()
+            for tensor in written:  # beforehand too: a rescue's thread may sample it at any moment
+                note_write(tensor)
             try:
                 result = self._follow(call)
             except Exception as error:
                 if error is not call.error:
                     raise
             else:
-                self._note_kept(call, result)
+                self._note_kept(written, result)
                 return result
         # The operator has failed, which the script must learn; or the hook has, and is off now.
         if call.error is not None:
             await_if_peer_lost(call.error)
         return call.outcome()
 
-    def _note_kept(self, call: _OperatorCall, result: Any) -> None:
-        for tensor in call.written():
+    def _note_kept(self, written: list[Any], result: Any) -> None:
+        for tensor in written:  # the operator may have given it another storage
             note_write(tensor)
         self._kept.add(marks.tensors_in(result))
 

@@ -104,7 +104,7 @@ class RankHook:
     def doubt(self) -> str:
         """Why some deaths would be rollbacks although steps can be skipped, or ""."""
         has_version = self.mirror and self.gate and self._has_version(self.mirror, self.gate)
-        return ("" if has_version else self.state.order.doubt) or self.late.doubt
+        return ("" if has_version else self.state.doubt) or self.late.doubt
 
     def _has_version(self, mirror: rank_mirror.RankMirror, gate: StepGate) -> bool:
         return not mirror.status(self.log.step - 1, max(gate.own.stops.copy(), default=(0, "")))["problem"]

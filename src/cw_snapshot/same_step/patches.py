@@ -274,6 +274,10 @@ class _Patches:
             if not _is_traced() and self.journals:
                 with guard:
                     kept.note_new_data(tensor)
+                if self.in_glue and marks.role_of(tensor) == "state":
+                    with self.hook.update:  # a rescue would otherwise save the other values
+                        plain.__set__(tensor, value)
+                    return
             plain.__set__(tensor, value)
 
         self._wrappers.update((get.__code__, assign.__code__))

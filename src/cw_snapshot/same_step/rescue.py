@@ -15,7 +15,6 @@ from .state.training_state import offsets_trailer
 if TYPE_CHECKING:
     from .hook import RankHook
 
-_SPOILED = "the interrupted call changes weights that no earlier call has changed"
 _UPDATE_SECONDS = 30
 _MIRRORED_UPDATE_SECONDS = 1
 """A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
@@ -49,13 +48,10 @@ class RankRescue:
             self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
             distrust = hook.ban
             unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
-        if not unusable and hook.state.replaced(only_saved=True):
-            unusable = "the script has replaced the `.data` of a parameter"
-        if not unusable and hook.regions.has_spoiled_weights():
-            unusable = _SPOILED
+        unusable = unusable or self._why_spoiled()
         if not (distrust if hook.mirror else unusable) and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
-                self._unexplained = hook.kept.unexplained(of_all=True)
+                self._unexplained = hook.kept.unexplained_for_rescue()
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
         at_gate = hook.pending_update is not None
         report = RescueReport(
@@ -96,10 +92,22 @@ class RankRescue:
                 f"the state directory has no room for {size >> 20} MiB: {error.strerror}"
             ) from None
         offsets = hook.state.save(file)
-        if hook.regions.has_spoiled_weights() or hook.log.unusable:  # the script's thread may still run
-            raise ValueError(hook.log.unusable or _SPOILED)
+        why = self._why_spoiled()  # the script's thread may still run
+        if why:
+            raise ValueError(why)
         file.write(offsets_trailer(offsets))
         file.truncate()  # the agent has allocated the size from before the step was finished
+
+    def _why_spoiled(self) -> str:
+        """Return why the weights may no longer be those after the last step, or ""."""
+        hook = self._hook
+        if hook.state.replaced(only_saved=True):
+            return "the script has replaced the `.data` of a parameter"
+        if hook.regions.has_spoiled_weights():
+            return "the interrupted call changes weights that no earlier call has changed"
+        if hook.glue.exported.lends_weights():
+            return "the script has a NumPy array that shares its memory with the weights"
+        return hook.log.unusable
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 
@@ -24,6 +24,14 @@ MOST_BYTES = 8 << 20
 NOT_COMPUTED = "reads a tensor that was not computed, because its step was skipped"
 
 
+class _Loan(NamedTuple):
+    """An array on memory that stays tainted."""
+
+    array: weakref.ref[Any]
+    reader: str
+    of_weights: bool
+
+
 class ExportedValues:
     """Journals the values in the first run, and supplies them in a replay."""
 
@@ -32,8 +40,7 @@ class ExportedValues:
         self._late = late
         self._step = 0
         self._room = 0
-        self._loans: dict[int, tuple[Any, str]] = {}
-        """For each array on memory that stays tainted, a weak reference and the reader's name."""
+        self._loans: dict[int, _Loan] = {}
 
     def supply(self, tensors: Sequence[Any], reader: str, *, compare: bool = False) -> bool:
         """Make sure that these tainted tensors hold true values. Tell whether a replay can do so too.
@@ -84,10 +91,16 @@ class ExportedValues:
 
     def check_loans(self) -> None:
         """Call this at the gate. The optimizer's step would change what such an array shows."""
-        loans = self._loans
-        self._loans = {}
-        for _, reader in list(loans.values()):
-            self._log.cannot_skip(f"the script keeps an array of weights, gradients or activations: {reader}")
+        for key, loan in self._loans.copy().items():
+            self._log.cannot_skip(
+                f"the script keeps an array of weights, gradients or activations: {loan.reader}"
+            )
+            if not loan.of_weights:  # an array of the weights shows other values in each later step too
+                self._loans.pop(key, None)
+
+    def lends_weights(self) -> bool:
+        """Tell a rescue whether the script can write the weights unseen."""
+        return any(loan.of_weights for loan in self._loans.copy().values())
 
     def _lend(self, tensor: Any, array: Any, reader: str) -> None:
         log = self._log
@@ -108,7 +121,9 @@ class ExportedValues:
             storage.cw_lent = True
         elif not log.skipping:
             settle = functools.partial(self._settle, id(array), tensor, _version(tensor), reader)
-            self._loans[id(array)] = weakref.ref(array, settle), reader
+            self._loans[id(array)] = _Loan(
+                weakref.ref(array, settle), reader, marks.role_of(tensor) == "state"
+            )
 
     def _settle(self, key: int, tensor: Any, before: tuple[int, int], reader: str, _: Any) -> None:
         log = self._log

@@ -16,6 +16,7 @@ import os
 import pickle
 import shutil
 import stat
+import sys
 import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +27,7 @@ from typing import Any, Callable, NamedTuple
 from ..journal import StepRecord
 from ..reads_after_step import ReadsAfterStep
 from ..state import marks
+from ..state.changing_line import users_line
 from ..step_log import StepLog
 from .exported_values import NOT_COMPUTED
 
@@ -47,6 +49,8 @@ class SavedFile(NamedTuple):
     checksum: int
     replaces_unread: bool
     """Nothing has read the file of this rank's previous save to the path."""
+    origin: int
+    """A checksum of the script's line and of the tensors' shapes."""
 
 
 class _FileTimes(NamedTuple):
@@ -131,14 +135,16 @@ class SavedFiles:
             self._count += 1
             key = (saver, self._count)
             path = os.path.realpath(os.fsdecode(name))
+            tensors = marks.tensors_in(value)
+            origin = zlib.crc32(repr((users_line(sys._getframe()), [one.shape for one in tensors])).encode())
             if log.skipping and log.is_next(key):
                 note = log.expect(key, saver)
                 log.notes.append((key, note))
-                return self._skip(note, path)
+                return self._skip(note, path, origin)
             before = _times_of(path)
             self.saver = saver
             self._is_tainted = False
-            self.note_read(marks.tensors_in(value))  # a refusal comes before the file is emptied
+            self.note_read(tensors)  # a refusal comes before the file is emptied
         try:
             result = call()
         except BaseException as error:
@@ -150,7 +156,7 @@ class SavedFiles:
         if self._is_tainted and not log.ban:
             with log.guard:
                 log.expect(key, saver)
-                log.notes.append((key, self._describe(saver, path, before)))
+                log.notes.append((key, self._describe(saver, path, before, origin)))
         return result
 
     def check_step(self) -> None:
@@ -161,7 +167,7 @@ class SavedFiles:
             if path not in self._last or _written(path) != self._last[path].written:
                 self._log.cannot_skip(f"the script moves or changes {path}, which {saver} has written")
 
-    def _describe(self, saver: str, path: str, before: _FileTimes | None) -> SavedFile | None:
+    def _describe(self, saver: str, path: str, before: _FileTimes | None, origin: int) -> SavedFile | None:
         log = self._log
         last = self._last.pop(path, None)
         now = _times_of(path)
@@ -187,12 +193,15 @@ class SavedFiles:
         self._of_step[path] = saver
         if len(self._last) > _MOST_PATHS:
             del self._last[next(iter(self._last))]
-        return SavedFile(path, size, checksum, last is not None and last == before)
+        return SavedFile(path, size, checksum, last is not None and last == before, origin)
 
-    def _skip(self, note: SavedFile, path: str) -> None:
+    def _skip(self, note: SavedFile, path: str, origin: int) -> None:
         found = _written(note.path)
         if found is None or found != self._intact.get(note.path):
             self._log.refuse(f"{note.path} was removed or changed, and its save was to be skipped")
+        is_new_name = path != note.path and note.path not in self._copies
+        if is_new_name and (origin != note.origin or os.path.lexists(path)):  # it would get another's values
+            self._log.refuse(f"{path} is saved, where the first run has made another save, to {note.path}")
         if self._copies.setdefault(note.path, path) != path:
             self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
         if path != note.path:  # its name has the time in it, say

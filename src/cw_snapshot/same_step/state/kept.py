@@ -47,6 +47,10 @@ _MOST_REPLACEMENTS = 16
 _LASTING_STEPS = 16
 """A loader's thread makes tensors too, but its batches don't live so long."""
 _PLAIN_CLASSES = frozenset((torch.Tensor, torch.nn.Parameter))
+_REPEATED_CALL_SECONDS = 1
+"""How long a rescue waits for the end of such a call, which may hang in a collective."""
+_UNSEEN_WRITE = "something writes a kept tensor of shape {} without an operator of torch"
+_Sample = tuple[int, int]
 
 
 class KeptTensor(weakref.ref):  # type: ignore[type-arg]
@@ -62,7 +66,7 @@ class KeptTensor(weakref.ref):  # type: ignore[type-arg]
     is_result: bool
     may_be_torchs: bool
     """Whether a search has found it, and nobody has looked yet at who holds it."""
-    sample: tuple[int, int] | None
+    sample: _Sample | None
     """How often the glue had written its storage at the last gate that sampled it, and the checksum."""
 
     def tensor(self) -> Any:
@@ -107,6 +111,10 @@ class KeptTensors:
         self._reading: KeptReading | None = None
         self._in_optimizer = False
         self._thread = threading.get_ident()
+        self._repeating = threading.RLock()
+        """Held during a call that a replay repeats, whose writes are noted only when it ends."""
+        self._finding = 0, ""
+        """The last step whose gate has found something unexplained, and what."""
         self._collecting = False
         self._searched = False
         self._replaced_in: set[int] = set()
@@ -250,15 +258,16 @@ class KeptTensors:
                 change = self.end_region()
                 self.begin_region()
                 paused, self._reading = self._reading, None
-        try:
-            yield
-        finally:
-            if in_region:
-                with guard:
-                    self._reading = paused
-                    self.end_region()  # only so that its writes explain later samples
-                    self.begin_region(optimizer=in_optimizer)
-                    self._change = change or self._change
+        with self._repeating:
+            try:
+                yield
+            finally:
+                if in_region:
+                    with guard:
+                        self._reading = paused
+                        self.end_region()  # only so that its writes explain later samples
+                        self.begin_region(optimizer=in_optimizer)
+                        self._change = change or self._change
 
     def note_alias(self, tensor: Any, alias: Any) -> None:
         """Note that a region has taken a tensor's `.data`, which has a version of its own."""
@@ -331,20 +340,41 @@ class KeptTensors:
             else ""
         )
 
-    def unexplained(self, *, of_all: bool = False) -> str:
-        """Compare some samples, or all. Return what has happened unseen in an earlier step, or ""."""
-        if of_all:
-            chosen = [kept for kept in list(self._known.values()) if kept.sample is not None]
-        else:
-            chosen = self._next_to_sample()
-        changed = self._take_samples(chosen)
-        self._suspects.update((kept.key, kept) for kept, _ in changed)
-        if changed:
-            return f"something writes a kept tensor of shape {changed[0][1]} without an operator of torch"
+    def unexplained(self) -> str:
+        """Compare some samples. Return what has happened unseen in an earlier step, or ""."""
+        self._take_samples(self._next_to_sample())
+        if not self._finding_of_step():
+            self._finding = self.step, self._made_unseen()
+            for key, step in list(self._found_late.items()):
+                if step <= self.step:
+                    self._found_late.pop(key, None)
+        return self._finding_of_step()
+
+    def unexplained_for_rescue(self) -> str:
+        """Compare all samples, from another thread. This changes nothing, since the script may still run.
+
+        What this step's gate has found counts too. Its stop is later than the target, but the write is not.
+        """
+        is_locked = self._repeating.acquire(timeout=_REPEATED_CALL_SECONDS)
+        try:
+            earlier = {kept.key: kept.sample for kept in list(self._known.values())}
+            chosen = [kept for kept in map(self._known.get, earlier) if kept and earlier[kept.key]]
+            for kept, sample, shape in self._samples(chosen):
+                # An assignment to `.data` drops the sample.
+                if kept.sample and _differs_unseen(earlier[kept.key], sample):
+                    return _UNSEEN_WRITE.format(shape)
+        finally:
+            if is_locked:
+                self._repeating.release()
+        return self._made_unseen() or self._finding_of_step()
+
+    def _finding_of_step(self) -> str:
+        step, what = self._finding
+        return what if step == self.step else ""
+
+    def _made_unseen(self) -> str:
         due = [key for key, step in list(self._found_late.items()) if step <= self.step]
         made = [kept.tensor() for kept in map(self._known.get, due) if kept]
-        for key in due:
-            self._found_late.pop(key, None)
         for tensor in filter(_is_comparable, made):
             return f"a call of the model, or a thread, has made a kept tensor of shape {list(tensor.shape)}"
         return ""
@@ -377,23 +407,36 @@ class KeptTensors:
             if kept.sample is not None and not kept.sample[0]:
                 self._active.pop(kept.key, None)
 
-    def _take_samples(self, chosen: Sequence[KeptTensor]) -> list[tuple[KeptTensor, list[int]]]:
-        """Renew the samples. Return the tensors that changed without a known write, and their shapes."""
-        if len(chosen) > _SAMPLED_AT_ONCE:
-            parts = (chosen[at : at + _SAMPLED_AT_ONCE] for at in range(0, len(chosen), _SAMPLED_AT_ONCE))
-            return [found for part in parts for found in self._take_samples(part)]
-        pairs = [(kept, kept.tensor()) for kept in chosen if kept.key not in self._suspects]
-        for kept, tensor in pairs:
-            if not _is_comparable(tensor):
-                kept.sample = None
-        pairs = [(kept, tensor) for kept, tensor in pairs if _is_comparable(tensor)]
-        changed = []
-        for (kept, tensor), data in zip(pairs, devices.samples([one for _, one in pairs], _SAMPLE_ELEMENTS)):
-            before = kept.sample
-            kept.sample = getattr(marks.storage_of(tensor), "cw_writes", 0), zlib.crc32(data)
-            if before is not None and before[0] == kept.sample[0] and before != kept.sample:
-                changed.append((kept, list(tensor.shape)))
-        return changed
+    def _take_samples(self, chosen: Sequence[KeptTensor]) -> None:
+        """Renew the samples. A tensor that has changed without a known write is this step's finding."""
+        for kept, sample, shape in self._samples(chosen):
+            if _differs_unseen(kept.sample, sample):
+                # First, so that a rescue has either the finding or the earlier sample.
+                self._finding = self.step, self._finding_of_step() or _UNSEEN_WRITE.format(shape)
+                self._suspects[kept.key] = kept
+            kept.sample = sample
+
+    def _samples(
+        self, chosen: Sequence[KeptTensor]
+    ) -> Iterator[tuple[KeptTensor, _Sample | None, list[int]]]:
+        """Yield each tensor that is no suspect, with its present sample and its shape."""
+        for at in range(0, len(chosen), _SAMPLED_AT_ONCE):
+            pairs = []
+            for kept in (one for one in chosen[at : at + _SAMPLED_AT_ONCE] if one.key not in self._suspects):
+                tensor = kept.tensor()
+                if _is_comparable(tensor):
+                    pairs.append((kept, tensor))
+                else:
+                    yield kept, None, []
+            parts = devices.samples([tensor for _, tensor in pairs], _SAMPLE_ELEMENTS)
+            for (kept, tensor), data in zip(pairs, parts):
+                # The count is read after the data, so it includes each write that the data shows.
+                writes = getattr(marks.storage_of(tensor), "cw_writes", 0)
+                yield kept, (writes, zlib.crc32(data)), list(tensor.shape)
+
+
+def _differs_unseen(old: _Sample | None, new: _Sample | None) -> bool:
+    return old is not None and new is not None and old[0] == new[0] and old != new
 
 
 def note_write(tensor: Any) -> None:

@@ -1,7 +1,8 @@
 """State that the glue writes before a region and again after it, as for an evaluation with other weights.
 
 A replay can leave out writes that the rescued state holds, but it can't run a region between two of them. So
-once the hook has seen such a swap, it copies that state to the host before a step's first write.
+the hook copies that state to the host before a step's first write: at the first write ever of a parameter,
+which may begin a swap, and at all later ones once it has seen a swap.
 """
 
 from __future__ import annotations
@@ -14,17 +15,31 @@ import torch
 from . import marks
 from .weight_copies import MOST_BYTES
 
+_NO_COPY = (
+    f"the script swaps over {MOST_BYTES >> 30} GiB of weights for a call, or weights that it has also "
+    "written in the step before, so a death in such a step is a rollback"
+)
+
 
 class SwappedWeights:
-    """One step's copies, by the id of the storage."""
+    """The copies of the step under way, by the id of the storage."""
 
-    def __init__(self, written_in_last_step: Collection[int] = ()) -> None:
-        self._written_in_last_step = set(written_in_last_step)
+    def __init__(self) -> None:
+        self._written_in_last_step: set[int] = set()
         self._written_before_region: set[int] = set()
         self._copies: dict[int, Any] = {}
         self._room = MOST_BYTES
         self.why_no_target = ""
         """Why no replay can go on from the last step with this rank's state, or ""."""
+        self.doubt = ""
+        """Why a death after a later swap would be a rollback, or ""."""
+
+    def begin_step(self, written_in_last_step: Collection[int]) -> None:
+        self._written_in_last_step = set(written_in_last_step)
+        self._written_before_region = set()
+        self._copies = {}
+        self._room = MOST_BYTES
+        self.why_no_target = ""
 
     def note_region(self, written: Collection[int]) -> None:
         self._written_before_region.update(written)
@@ -34,11 +49,17 @@ class SwappedWeights:
         for storage in map(marks.storage_of, tensors):
             key = id(storage)
             if key in self._written_before_region:
-                storage.cw_is_swapped = True
-                if key not in self._copies:
-                    self.why_no_target = "the script has since changed the weights for a call, and back"
-            elif hasattr(storage, "cw_is_swapped") and key not in written:
+                self._note_swap(storage)
+            elif key not in written and _may_begin_swap(storage):
                 self._copy(storage)
+            storage.cw_was_written = True
+
+    def _note_swap(self, storage: Any) -> None:
+        storage.cw_is_swapped = True
+        if id(storage) not in self._copies:
+            self.why_no_target = "the script has since changed the weights for a call, and back"
+            if self._room < storage.nbytes() or id(storage) in self._written_in_last_step:
+                self.doubt = _NO_COPY
 
     def _copy(self, storage: Any) -> None:
         # What is written in every step would be copied in every step.
@@ -57,3 +78,8 @@ class SwappedWeights:
         part = marks.local(value)
         former = torch.empty(0, dtype=part.dtype, device="cpu")
         return former.set_(copy, part.storage_offset(), part.shape, part.stride())
+
+
+def _may_begin_swap(storage: Any) -> bool:
+    is_first_write = not (hasattr(storage, "cw_was_written") or hasattr(storage, "cw_is_average"))
+    return is_first_write or hasattr(storage, "cw_is_swapped")

@@ -101,6 +101,7 @@ class TrainingState:
         self._weights = []
         self._turn = None
         self._copies = WeightCopies()
+        self._swapped = SwappedWeights()
         self.groups_before = GroupsBeforeStep()
         self.order = OptimizerOrder(self.lock)
 
@@ -133,6 +134,11 @@ class TrainingState:
     def why_no_target(self) -> str:
         """Why no replay can go on from the last step with this rank's state, or ""."""
         return self.order.why_no_target or self._swapped.why_no_target
+
+    @property
+    def doubt(self) -> str:
+        """Why `why_no_target` will have a reason in some later steps, or ""."""
+        return self.order.doubt or self._swapped.doubt
 
     def has_other_gradients(self) -> bool:
         leaves = list(self._leaves.values())
@@ -325,7 +331,7 @@ class TrainingState:
         self._turn = step, position, () if skipping else self.parameters
 
     def begin_step(self) -> None:
-        self._swapped = SwappedWeights(self.writes)
+        self._swapped.begin_step(self.writes)
         self.writes.clear()
         self._former_storages.clear()
         self.counters = self.groups_before.changed()
