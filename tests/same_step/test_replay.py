@@ -175,6 +175,11 @@ def test_a_write_among_thousands_of_kept_tensors_is_found_by_the_rescue(trial):
     assert "kept tensor of shape [3]" in trial("backward hidden_state.py data-set add_natively")["rollback"]
 
 
+@pytest.mark.slow
+def test_a_survivor_that_swaps_its_weights_during_the_rescue_gives_the_former_ones(trial):
+    assert skipped(trial("gate swaps-in-rescue")) == (5, 15)
+
+
 def test_only_the_newest_records_have_large_results(trial):
     outcome = trial("optimizer hidden_state.py late-logits")
     assert skipped(outcome) == (5, 16)

@@ -6,6 +6,7 @@ import hashlib
 import itertools
 import random
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -191,6 +192,11 @@ with (out / f"losses.{rank}").open("w", buffering=1) as log:
             scaler.scale(loss).backward()
             total += loss.detach()
             correct += (logits.argmax(1) == labels).sum().item()
+        if has("swaps-in-rescue") and (out.name, rank, step) == ("death", 0, 16):
+            while not (out / "report-0").exists():
+                time.sleep(0.01)
+            module.layers[0].weight.data = torch.zeros(48, 24)
+            time.sleep(60)
         scaler.unscale_(optimizer)
         norm = loss if has("sparse") else whole(nn.utils.clip_grad_norm_(model.parameters(), 0.5))
         if has("lbfgs"):

@@ -240,6 +240,7 @@ class Trial:
             with (out / f"own.{rank}").open("wb") as own, (out / f"copy.{rank}").open("wb") as copy:
                 publish(out / f"report-{rank}", rescue.write_journals(own, copy))
             if (plan := await_file(out / "plan")) and rank in plan["donors"]:
+                time.sleep(0.5 if "swaps-in-rescue" in self.habits else 0)
                 with (out / f"state.{rank}").open("wb") as state:
                     rescue.write_tensors(plan["target"], state)
         except BaseException:
