@@ -141,6 +141,10 @@ class Cluster:
             raise NodeUnknownError(node=node, nodes=", ".join(self.nodes))
         return self.nodes[node]
 
+    def host(self, node: str) -> str:
+        """Return the host of :meth:`address`, without the brackets of an IPv6 address."""
+        return self.address(node).rpartition(":")[0].strip("[]")
+
     @contextmanager
     def connect(
         self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()

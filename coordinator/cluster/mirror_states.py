@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from cw_snapshot._text import count_text
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each, is_too_old
 from cw_snapshot.coordinator.node.mirror.slots import mib_text
 from cw_snapshot.coordinator.protocol.messages.mirror import (
@@ -35,9 +36,10 @@ class MirrorState:
         if self.problem:
             return f"off: {self.problem}"
         every = "every step" if self.every_steps <= 1 else f"every {self.every_steps} steps"
+        again = count_text(self.most_steps_again, "step")
         memory = f"{mib_text(self.used_bytes)} of {mib_text(self.budget_bytes)}"
         return (
-            f"{every}, at most {self.most_steps_again} computed again; each copy stalls its step for "
+            f"{every}, at most {again} computed again; each copy stalls its step for "
             f"{self.stall_seconds * 1e3:.1f} ms; {memory} on the fullest node"
         )
 
@@ -50,8 +52,8 @@ def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
         asked = {t: (clients[n], MirrorStateQuestion(job=job.id, tree=t)) for t, n in enumerate(job.nodes)}
         answers = ask_each(MIRROR_STATE, asked, only_reads=True)
     trees = []
-    for node, answer in zip(job.nodes, answers.values(), strict=True):
-        if isinstance(answer, CwError):
+    for tree, node in enumerate(job.nodes):
+        if isinstance(answer := answers[tree], CwError):
             why = "its agent is too old for a mirror; upgrade it" if is_too_old(answer) else answer.message
             return MirrorState(f"on {node}: {why}", budget)
         trees.append(answer)

@@ -53,7 +53,7 @@ def set_up(job: ClusterJob, cluster: Cluster) -> None:
         questions = {}
         for node, to in holders.items():
             if not isinstance(answer := opened[to], CwError) and not isinstance(opened[node], CwError):
-                host = cluster.address(to).rpartition(":")[0].strip("[]")
+                host = cluster.host(to)
                 holder = asked.HolderJson(node=to, host=host, port=answer["port"], key=answer["key"])
                 questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))
         told = ask_each(asked.SET_HOLDER, questions)

@@ -310,7 +310,7 @@ class ClusterExecutor(Executor):
         return self._all_speak(GROUPS_PROTOCOL)
 
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
-        host = self.cluster.address(self.nodes[trees[0]]).rpartition(":")[0].strip("[]")
+        host = self.cluster.host(self.nodes[trees[0]])
         return GroupRequest(tuple(trees), host, secrets.token_bytes(32))
 
     def supports_nccl(self, job: str) -> bool:

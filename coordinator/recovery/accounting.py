@@ -49,7 +49,8 @@ def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
     """Divide the `down` seconds of a recovery into its parts. Return None if the job has no hook."""
     if (replay := report.same_step) is None:
         return None
-    rolled_back = replay.steps_lost is None
+    # A job that has computed all its steps again has paid for a rollback, though it has lost none.
+    rolled_back = replay.steps_lost is None or not replay.skipped_steps
     rescue = report.phase_seconds.get("rescue", 0.0)
     installed = report.death_to_first_step_seconds or 0.0
     replayed = 0.0 if rolled_back else max(0.0, installed - (report.death_to_running_seconds or 0.0))

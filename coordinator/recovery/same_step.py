@@ -104,6 +104,9 @@ class SameStepRecovery:
         self._early: Future[None] = Future()
         self._refusal = ""
         """Why the replay that this rollback follows was refused."""
+        self._taken_at = 0
+        self._reached = 0
+        """The step of the snapshot, and the last that all restored ranks were seen to finish."""
 
     @property
     def target(self) -> int | None:
@@ -138,7 +141,8 @@ class SameStepRecovery:
             trees.setdefault(node, []).append(tree)
         try:
             answers, made = self._stop_and_plan(trees, number, snapshot)
-            self._kept = kept = _choose(answers, trees, made, snapshot)
+            kept = _choose(answers, trees, made, snapshot)
+            self._kept = kept
             told = {node: one for node, one in answers.items() if not isinstance(one, CwError)}
             self._read_excerpts = {node for node, one in told.items() if "excerpts" in one}
             for node, answer in told.items():
@@ -237,7 +241,7 @@ class SameStepRecovery:
 
     def _fetch(self, sources: Mapping[str, Mapping[str, Sequence[str]]]) -> None:
         """Have each node get its files from the nodes that are named for them."""
-        hosts = {node: self._cluster.address(node).rpartition(":")[0].strip("[]") for node in self._ports}
+        hosts = {node: self._cluster.host(node) for node in self._ports}
         questions = {}
         for node, kept in self._plans_for({node: () for node, own in sources.items() if own}).items():
             donors = {
@@ -278,7 +282,9 @@ class SameStepRecovery:
             return
         self._early.result()
         try:
-            states = answers_of(hook_states(job, self._cluster))
+            states = self._restored_states(job)
+            if not all(one["runs"] for one in states.values()):
+                raise RollbackNeededError("the restored job has ended before it learnt which steps to skip")
             if sum(len(one["ranks"]) for one in states.values()) < len(kept["plan"]["groups"]):
                 raise RollbackNeededError("the snapshot was taken before the job's first step")
             for tree, state in states.items():
@@ -293,6 +299,13 @@ class SameStepRecovery:
                 answers_of(ask_each(asked.REPLAY, orders, _QUICK))
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
+
+    def _restored_states(self, job: ClusterJob) -> dict[int, HookAnswer]:
+        """Ask the hooks, and keep their steps: a job that has ended no longer tells them."""
+        states = answers_of(hook_states(job, self._cluster))
+        self._taken_at = max(self._taken_at, *(one["taken_at"] for one in states.values()))
+        self._reached = max(self._reached, min(one["step"] for one in states.values()))
+        return states
 
     def _is_proven(self, states: Sequence[HookAnswer]) -> bool:
         """Return whether the replay is over and right, and note when the rescued state was installed.
@@ -327,7 +340,7 @@ class SameStepRecovery:
             time.sleep(pause)
             pause = _POLL_SECONDS + len(job.nodes) / _QUESTIONS_PER_SECOND
             try:
-                states = list(answers_of(hook_states(job, self._cluster)).values())
+                states = list(self._restored_states(job).values())
             except CwError as error:
                 if is_lost() or time.monotonic() > deadline:
                     raise ReplayBrokenError(error.message) from error
@@ -347,7 +360,7 @@ class SameStepRecovery:
         costs = self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
         self._note_costs({node: one for node, one in costs.items() if not isinstance(one, CwError)})
 
-    def _note_costs(self, costs: Mapping[str, asked.DropAnswer]) -> None:
+    def _note_costs(self, costs: Mapping[str, asked.RescueCosts]) -> None:
         """Add up the nodes' counts, unless one of the job's nodes has given none."""
         report = self.report
         report.short_of_memory = sorted(node for node, one in costs.items() if one.get("memory_was_short"))
@@ -358,21 +371,24 @@ class SameStepRecovery:
             report.lost_state_bytes = self._holders.lost_state_bytes(self._kept["plan"], self._ranks, sizes)
 
     def _note_outcome(self, kept: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
-        plan, report, first = kept["plan"], self.report, max(one["first_skipped"] for one in states)
+        plan = kept["plan"]
+        report = self.report
+        report.step = plan["target"]
+        if first := max(one["first_skipped"] for one in states):
+            report.skipped_steps = plan["target"] - first + 1
+            if plan["start"] > self._taken_at:
+                report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
+        # A rank also ends its replay as `computed` when its hook turns off, at any step.
+        elif self._reached < plan["target"] and (why := max(one["obstacle"] for one in states)):
+            report.reason = f"the restored job has skipped no step: {why}"
+            return
+        else:
+            report.reason = f"the job had reached step {plan['target']} before it could skip any step"
         behind = max(0, kept["newest_step"] - plan["target"])
         # The mirror promises no more than its newest whole version. The job computes the later steps again.
         after_version = behind if plan.get("mirrored") else 0
-        report.step, report.steps_lost = plan["target"], behind - after_version
-        report.skipped_steps = plan["target"] - first + 1 if first else 0
-        taken_at = max(one["taken_at"] for one in states)
-        report.computed_steps = max(0, plan["target"] - report.skipped_steps - taken_at) + after_version
-        if not first:
-            report.steps_lost, report.reason = (
-                None,
-                f"the job had reached step {plan['target']} before it could skip any step",
-            )
-        elif plan["start"] > taken_at:
-            report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
+        report.steps_lost = behind - after_version
+        report.computed_steps = max(0, plan["target"] - report.skipped_steps - self._taken_at) + after_version
 
 
 def _stored_rescues(answer: RescueAnswer) -> list[asked.StoredRescue]:

@@ -166,7 +166,7 @@ class CacheInventory:
             if isinstance(answer, CwError):
                 self.errors[node] = answer
             elif answer:
-                host = cluster.address(node).rpartition(":")[0].strip("[]")
+                host = cluster.host(node)
                 self.limits[node], self.peers[node] = answer["limit"], (host, answer["port"], answer["key"])
                 if not answer.get("knows_shares"):
                     self.older_agents.add(node)

@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.node.mirror.live_files import (
     LINKS,
     LOG,
     ORDER,
-    MirrorOrder,
+    MirrorSettings,
     process_runs,
 )
 from cw_snapshot.coordinator.protocol.messages import mirror as asked
@@ -52,7 +52,7 @@ def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestio
     job = check_name("job id", question["job"])
     with _changing:
         live = folders.live_folder(state_dir, job)
-        order: MirrorOrder | None = read_json(live / ORDER) if live else None
+        order: MirrorSettings | None = read_json(live / ORDER) if live else None
         same = order and (order["placement"], order["budget"]) == (question["placement"], question["budget"])
         if not (live and order and same and _revive(state_dir, live)):
             folders.drop_live(state_dir, job)

@@ -97,7 +97,8 @@ class VersionSender:
 
     def send(self, number: int) -> VersionStamp | None:
         """Return a slot's stamp once the holder has its version. Return None if the slot is not whole."""
-        slot, connection = self._slots[number], self._connection
+        slot = self._slots[number]
+        connection = self._connection
         if os.fstat(slot).st_size < self._size:
             raise OSError("a slot was truncated")
         if not (stamp := stamp_of_rank(slot, self._rank)):

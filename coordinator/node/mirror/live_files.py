@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.protocol.messages.mirror import OpenMirrorAnswer, O
 from cw_snapshot.coordinator.records.directory import flocked
 
 ORDER = "order.json"
-"""A `MirrorOrder`. It never changes."""
+"""A `MirrorSettings`. It never changes."""
 HOLDER = "holder.json"
 """A `HolderJson`."""
 LINKS = "links.json"
@@ -21,8 +21,8 @@ LINKS = "links.json"
 LOG = "log"
 
 
-class MirrorOrder(OpenMirrorQuestion, OpenMirrorAnswer):
-    pass
+class MirrorSettings(OpenMirrorQuestion, OpenMirrorAnswer):
+    """The budget of a job's mirror on this node, and the port and key at which it holds versions."""
 
 
 class LinkStates(TypedDict):

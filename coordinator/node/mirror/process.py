@@ -20,7 +20,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
-from cw_snapshot.coordinator.node.mirror.live_files import HOLDER, LINKS, ORDER, LinkStates, MirrorOrder
+from cw_snapshot.coordinator.node.mirror.live_files import HOLDER, LINKS, ORDER, LinkStates, MirrorSettings
 from cw_snapshot.coordinator.node.mirror.ranks import JobRanks, TreeInUseError, WaitingRank
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.messages.mirror import HolderJson
@@ -154,7 +154,7 @@ def main(state_dir: str, folder: str, listener: str) -> None:
     with suppress(OSError):
         Path("/proc/self/comm").write_text("cw-mirror")
         Path("/proc/self/oom_score_adj").write_text("1000")  # before any rank
-    order: MirrorOrder = read_json(Path(folder) / ORDER)
+    order: MirrorSettings = read_json(Path(folder) / ORDER)
     files = SlotFiles(Path(folder), order["budget"])
     VersionHolder(socket.socket(fileno=int(listener)), bytes.fromhex(order["key"]), files)
     NodeMirror(Path(state_dir), files, order["job"]).run()

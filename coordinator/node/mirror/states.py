@@ -57,4 +57,4 @@ def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
         *(f"rank {rank}: {one.problem}" for rank, one in ranks.items() if one.problem),
         *(f"rank {rank}: its holder has no version yet" for rank in ranks if rank not in links["held"]),
     ]
-    return next(filter(None, causes), "" if ranks else "no rank answers")
+    return next(filter(None, causes), "" if ranks else "no rank has made a step yet, or none answers")

@@ -181,7 +181,8 @@ def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.
 
 def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
     """Link the plan's versions. Those of other nodes' ranks let the rescue outlive another death."""
-    kept, slots = question["kept"], whole_slots(settings.state_dir, question["job"])
+    kept = question["kept"]
+    slots = whole_slots(settings.state_dir, question["job"])
     parts = parts_of(kept, [slot.stamp.rank for slot in slots])
     for slot in slots:
         rank, step, token = slot.stamp
@@ -234,10 +235,12 @@ def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAn
 
 def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> NoAnswer:
     """Give a restored tree's ranks the plan and their files."""
-    tree, kept = question["tree"], question["kept"]
+    tree = question["tree"]
+    kept = question["kept"]
     view = _view(settings, question["job"], tree)
     folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
-    ranks, present = _ranks(view)[0], folder.names()
+    ranks = _ranks(view)[0]
+    present = folder.names()
     parts = parts_of(kept, [one.rank for one in ranks])
     for one in ranks:
         part = parts[one.rank]
@@ -264,7 +267,7 @@ def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.Repl
     return {"report": report, "traffic": rollback_marks.replay_traffic(settings.state_dir, question["job"])}
 
 
-def drop(_node: str, settings: Settings, question: JobQuestion) -> asked.DropAnswer:
+def drop(_node: str, settings: Settings, question: JobQuestion) -> asked.RescueCosts:
     costs = rescue_costs(settings.state_dir, question["job"])
     drop_rescues(settings.state_dir, question["job"])
     return costs

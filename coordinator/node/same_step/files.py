@@ -32,13 +32,14 @@ from cw_snapshot.snapshot.kernel import cgroups, work_folder
 from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.messages.same_step import DropAnswer
+    from cw_snapshot.coordinator.protocol.messages.same_step import RescueCosts
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
 _MOST_UNANNOUNCED_BYTES = 256 << 20
 """By how much a file in memory may exceed its announced size, which leaves out the pickled headers."""
-_RECEIVED, _SHORT = "received", "memory-was-short"
+_RECEIVED = "received"
+_SHORT = "memory-was-short"
 
 
 class NoRoomForRescueError(CwError):
@@ -197,9 +198,9 @@ def _is_ours(file: Path) -> bool:
         return False
 
 
-def rescue_costs(state_dir: Path, job: str) -> DropAnswer:
+def rescue_costs(state_dir: Path, job: str) -> RescueCosts:
     """Count what a job's rescues have received from other nodes and written to this node's disk."""
-    costs: DropAnswer = {"network_bytes": 0, "disk_bytes": 0, "memory_was_short": False, "sizes": {}}
+    costs: RescueCosts = {"network_bytes": 0, "disk_bytes": 0, "memory_was_short": False, "sizes": {}}
     for file in rescues_folder(state_dir, job).glob("*/*"):
         with suppress(FileNotFoundError):
             costs["disk_bytes"] += 0 if file.is_symlink() else file.stat().st_size

@@ -11,15 +11,15 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.messages.same_step import RankPart, StoredReplayPlan
+    from cw_snapshot.coordinator.protocol.messages.same_step import RankPlan, StoredReplayPlan
 
 
-def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPart]:
+def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan]:
     """Return what a plan or an excerpt says about these ranks. Those that it does not know are left out."""
     if "parts" in kept:
         return {rank: kept["parts"][str(rank)] for rank in ranks if str(rank) in kept["parts"]}
     plan = kept["plan"]
-    parts: dict[int, RankPart] = {}
+    parts: dict[int, RankPlan] = {}
     for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
         group = plan["groups"][rank]
         at = bisect_left(plan["donors"], rank)

@@ -132,7 +132,9 @@ def divide(bounds: Mapping[Address, Sequence[int]]) -> _CopyLayout:
     """Give each donor a run of entries of about the same size, given their equally many `entry_bounds`."""
     first = next(iter(bounds.values()))
     cuts = [bisect_left(first, first[-1] * share // len(bounds)) for share in range(len(bounds) + 1)]
-    pieces, offsets, at = [], [], 0
+    pieces = []
+    offsets = []
+    at = 0
     for (donor, own), (low, high) in zip(bounds.items(), pairwise(cuts), strict=True):
         if low < high:
             pieces.append(_Piece(donor, own[low], own[high], at))
@@ -146,7 +148,8 @@ class RescueFetch:
     """Gets files from other nodes into a rescue's folder."""
 
     def __init__(self, folder: RescueFolder, key: bytes) -> None:
-        self._folder, self._key = folder, key
+        self._folder = folder
+        self._key = key
         self._received: list[int] = []
 
     def fetch(self, sources: Mapping[str, Sequence[Address]], kept: StoredReplayPlan) -> None:
@@ -201,7 +204,8 @@ class RescueFetch:
         return _CopyLayout([_Piece(donor, 0, size, 0)])
 
     def _copy(self, name: str, piece: _Piece, file: IO[bytes]) -> None:
-        at, end = piece.at, piece.at + piece.end - piece.begin
+        at = piece.at
+        end = piece.at + piece.end - piece.begin
         with self._connect(piece.donor) as connection:
             if connection.peer_revision:
                 connection.send(_RANGE, _SPAN.pack(piece.begin, piece.end) + name.encode())

@@ -23,7 +23,8 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
     return {
         # Laplace's rule of succession: three good recoveries do not show that none rolls back.
         "same_step_rollbacks": _share(
-            (rollbacks + 1) / (count + 2), f"{rollbacks} of {_recoveries_text(count)}, plus 1 of 2 for chance"
+            (rollbacks + 1) / (count + 2),
+            f"{rollbacks} of {_recoveries_text(count)}; with a margin: {rollbacks + 1} of {count + 2}",
         ),
         "snapshot_restart": _time(fmean(one.restart_seconds for one in recoveries), mean),
         "same_step_rescue": _time(fmean(one.rescue_seconds for one in recoveries), mean),

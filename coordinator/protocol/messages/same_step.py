@@ -82,7 +82,7 @@ class RescueQuestion(JobQuestion):
     """Whether the reports may have one digest in place of each step's fingerprints."""
 
 
-class RankPart(TypedDict):
+class RankPlan(TypedDict):
     """What a plan says about one rank."""
 
     group: int
@@ -102,7 +102,7 @@ class StoredReplayPlan(TypedDict):
     """The last step that any survivor had finished."""
     restore_bytes: NotRequired[int]
     """The memory that the restore needs on a node, and that the rescue must leave free."""
-    parts: NotRequired[dict[str, RankPart]]
+    parts: NotRequired[dict[str, RankPlan]]
     """By rank, in an excerpt for one node. The lists of `plan` are then empty."""
 
 
@@ -160,7 +160,7 @@ class ReplayOutcomeAnswer(TypedDict):
     """The fields of the report that 56b7c01c would refuse."""
 
 
-class DropAnswer(TypedDict, total=False):
+class RescueCosts(TypedDict, total=False):
     """What the job's rescues have cost on one node. Older agents leave it out."""
 
     network_bytes: int
@@ -178,4 +178,4 @@ OFFER = Topic[OfferQuestion, OfferAnswer]("same-step-offer")
 FETCH = Topic[FetchQuestion, NoAnswer]("same-step-fetch")
 REPLAY = Topic[ReplayQuestion, NoAnswer]("same-step-replay")
 OUTCOME = Topic[JobQuestion, ReplayOutcomeAnswer]("same-step-outcome")
-DROP = Topic[JobQuestion, DropAnswer]("same-step-drop")
+DROP = Topic[JobQuestion, RescueCosts]("same-step-drop")

@@ -42,7 +42,7 @@ _UCRED = struct.Struct("iII")
 
 
 class PluginSilentError(CwError):
-    """The net plugin of process {pid} does not answer: {why}
+    """The net plugin or same-step hook of process {pid} does not answer: {why}
 
     Fix: check that the process is not stopped, wait until any take of the job has ended, and try again.
     """
@@ -51,9 +51,9 @@ class PluginSilentError(CwError):
 
 
 class PluginRefusedError(CwError):
-    """The net plugin of process {pid} refused "{line}": {why}
+    """The net plugin or same-step hook of process {pid} refused "{line}": {why}
 
-    Fix: remove the cause that the plugin names, and try again. The job's log has more with NCCL_DEBUG=WARN.
+    Fix: remove the cause that it names, and try again. The job's log has more with NCCL_DEBUG=WARN.
     """
 
     code = "plugin-refused"

@@ -22,10 +22,11 @@ EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
 
 class NothingMeasuredError(CwError):
-    """No job that matches {jobs!r} has a recorded same-step recovery, or a running mirror.
+    """No job that matches {jobs!r} has a recorded same-step recovery, or a working mirror.
 
-    Fix: `cw-snapshot cluster savings` lists the jobs that have been recovered. Only jobs with --same-step
-    count, and only recoveries by this release. Leave out --measured to calculate with assumptions.
+    Fix: `cw-snapshot ps` says why a mirror is off, and `cw-snapshot cluster savings` lists the recovered
+    jobs. Only jobs with --same-step or --mirror count, and only recoveries by this release. Leave out
+    --measured to calculate with assumptions.
     """
 
     code = "nothing-measured"
@@ -128,6 +129,8 @@ def _notes(inputs: GoodputInputs) -> list[str]:
         notes.append(
             "same-step needs replicas or --mirror; if `ps` does not say ready, set same_step_rollbacks: 100%"
         )
+    if any(one.origin == "measured" for one in inputs.values.values()):
+        notes.append("measured inputs are not scaled: they hold only for jobs of the measured size")
     if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
         notes.append(
             "these inputs were fitted to the published results, so agreement is no proof: "

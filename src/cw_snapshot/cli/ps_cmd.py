@@ -158,7 +158,7 @@ def _note_same_step(job: str, state: Readiness) -> None:
         steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
         note(f"  a recovery could skip {steps} since the last take")
     elif state.skippable_steps is not None:
-        note("  this holds once the job has a snapshot")
+        note("  this holds once the job has a snapshot from after its first step")
     elif state.verdict == "ready":
         note("  this is not certain: the job's hook or agents are of an older release, which checks less")
 

@@ -173,7 +173,8 @@ def _print_lost_work(report: RecoverReport) -> None:
     elif replay:
         lost = f"{replay.steps_lost} steps lost, {replay.computed_steps} computed again"
         click.echo(f"  {lost}: the job goes on after step {replay.step}")
-        click.echo(f"  {replay.skipped_steps} steps since the snapshot did not have to be computed again")
+        if replay.skipped_steps:
+            click.echo(f"  {replay.skipped_steps} steps since the snapshot did not have to be computed again")
         if replay.reason:
             click.echo(printable(f"  {replay.reason}"))
         if replay.lost_state_bytes is not None:

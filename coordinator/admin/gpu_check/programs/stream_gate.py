@@ -12,7 +12,8 @@ class StreamGate:
     """Holds up the current stream, as a long kernel does."""
 
     def __init__(self) -> None:
-        self.semaphore, self.opened = ctypes.create_string_buffer(64), False
+        self.semaphore = ctypes.create_string_buffer(64)
+        self.opened = False
         libc.sem_init(self.semaphore, 0, 0)
         driver = ctypes.CDLL("libcuda.so.1")
         stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)

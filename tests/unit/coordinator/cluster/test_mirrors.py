@@ -54,7 +54,7 @@ def test_the_verdict_names_the_cause(nodes, holders, budget, problem):
     trees = [{**costs, "holder": to, "slot_bytes": (1 + tree) << 20} for tree, to in enumerate(holders)]
     state = judge_mirror(nodes, trees, budget << 20)
     assert problem in state.problem and bool(problem) == bool(state.problem)
-    assert problem or state.summary().startswith("every 2 steps, at most 3 computed again")
+    assert problem or state.summary().startswith("every 2 steps, at most 3 steps computed again")
 
 
 @pytest.mark.parametrize("text", ["60", "0", "lots", "-1G", ""])

@@ -44,6 +44,32 @@ def test_a_node_that_fails_to_answer_once_ends_no_replay(monkeypatch, lost):
         assert (recovery.report.steps_lost, recovery.report.skipped_steps) == (0, 7)
 
 
+WAITING = PROVEN | {"step": 3, "phases": ["waiting"], "first_skipped": 0, "obstacle": ""}
+COMPUTED = WAITING | {"step": 9, "phases": ["computed"]}
+ENDED = {"runs": False, "step": 0, "taken_at": 0, "obstacle": "it does not run"}
+
+
+@pytest.mark.parametrize(
+    ("states", "counts"),
+    [
+        ([COMPUTED], (0, 0, 7)),
+        ([WAITING | {"step": 10}, COMPUTED | ENDED], (0, 0, 7)),
+        ([WAITING, COMPUTED | {"step": 4, "obstacle": "the hook is off"}], (None, 0, 0)),
+        ([WAITING, PROVEN | ENDED], (0, 7, 0)),
+    ],
+    ids=["the plan is late", "and the job ends", "the hook turns off", "the job ends after the replay"],
+)
+def test_steps_are_counted_in_any_order_of_events(monkeypatch, states, counts):
+    answers = iter(states)
+    monkeypatch.setattr(same_step, "hook_states", lambda *_: {0: next(answers)})
+    recovery = same_step.SameStepRecovery("a", MagicMock(), [])
+    recovery._kept = {"newest_step": 9, "plan": {"start": 2, "target": 9, "why_start": ""}}
+    recovery.await_proof(ClusterJob("a", 1, ["n1"], [], ""), lambda: False)
+    report = recovery.report
+    assert (report.steps_lost, report.skipped_steps, report.computed_steps) == counts
+    assert bool(report.reason) == (not report.skipped_steps)
+
+
 @pytest.mark.parametrize("refusal", ["", "step 7 can't be replayed"])
 def test_a_job_is_not_called_ready_after_a_refused_replay(tmp_path, monkeypatch, refusal):
     jobs, job = JobRecords(tmp_path).cluster, ClusterJob("a", 1, ["n1"], [], "")
