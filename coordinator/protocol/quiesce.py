@@ -13,11 +13,13 @@ has been destroyed. This module does no I/O, and its tests search all interleavi
 
 from __future__ import annotations
 
+import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Literal
 
+from cw_snapshot.coordinator.protocol import keeping
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     FailureReply,
     QuiesceReply,
@@ -90,6 +92,7 @@ class QuiesceSearch:
     def __init__(self, patience: timedelta, longest: timedelta) -> None:
         self._patience, self._longest = patience.total_seconds(), longest.total_seconds()
         self._tries = 1
+        self._take = 1 + secrets.randbelow((1 << 32) - 1)
         self._targets: CallCounts = {}
         self._last: list[RankStatus] | None = None
         self._begun = self._changed = self._nudged = 0.0
@@ -103,15 +106,21 @@ class QuiesceSearch:
         """
         names = [name for name in sorted(reports) for _ in reports[name]["statuses"]]
         statuses = [status for name in sorted(reports) for status in reports[name]["statuses"]]
+        not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
+        if not_kept and keeping.need_keeping(statuses):
+            return dict.fromkeys(sorted(reports), FailureReply(step="refuse", why=not_kept))
         step, values = self._decide(statuses, now)
         if step == "fail":
             failure: FailureReply = {"step": step, "why": self._failure_reasons(names, statuses)}
             return dict.fromkeys(sorted(reports), failure)
         each = iter(values or [{}] * len(statuses))
-        return {
+        replies = {
             name: RankReply(step=step, values=[next(each) for _ in reports[name]["statuses"]])
             for name in sorted(reports)
         }
+        if step == "arm" and not_kept:
+            replies[names[0]]["not_kept"] = not_kept
+        return {**replies}
 
     def _decide(
         self, statuses: list[RankStatus], now: float
@@ -132,6 +141,8 @@ class QuiesceSearch:
         lagging = unreached_targets(self._targets, statuses)
         if partial or any(lagging) or any(status["busy"] for status in statuses):
             return "target", lagging
+        if keeping.all_can_keep(statuses):
+            return "arm", keeping.arm_arguments(self._take, statuses)
         return _prepare_or_arm(statuses)
 
     def _try_again(self) -> Literal["retry", "fail"]:

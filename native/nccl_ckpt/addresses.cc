@@ -5,6 +5,8 @@
 #include <netinet/in.h>
 #include <sys/socket.h>
 
+#include "keep/moves.h"
+
 namespace cwsnap::addresses {
 namespace {
 
@@ -92,6 +94,17 @@ bool use(const Address& address) {
   return true;
 }
 
+void follow(const AddressMap& moves, sockaddr* address) {
+  const size_t size = address->sa_family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
+  SocketAddress copy(address, size);
+  const Endpoint old = copy.endpoint();
+  const Address* now = look_up(moves.peers, old);
+  if (!now && moves.own.count(old.first)) now = &moves.own.at(old.first);
+  if (!now) return;
+  now->copy(copy.bytes(), now->size());
+  memcpy(address, &copy, size);
+}
+
 void arm(const std::vector<Armed>& plan) {
   delete std::exchange(roots, new Table);
   for (const Armed& armed : plan) roots->emplace(root_of(armed.id), root_of(armed.id).first);
@@ -130,5 +143,11 @@ CW_EXPORT int bind(int fd, const sockaddr* to, socklen_t size) noexcept {
 
 CW_EXPORT int connect(int fd, const sockaddr* to, socklen_t size) {
   using namespace cwsnap::addresses;
-  return pass(next_connect, for_connect, __builtin_return_address(0), fd, to, size);
+  void* caller = __builtin_return_address(0);
+  const bool is_ip = to && size >= sizeof(sockaddr_in) && (to->sa_family == AF_INET || to->sa_family == AF_INET6);
+  if (!cwsnap::keep::moves::any() || !is_ip || !cwsnap::is_nccl_code(caller))
+    return pass(next_connect, for_connect, caller, fd, to, size);
+  SocketAddress present(to, size);
+  cwsnap::keep::moves::bring_up_to_date(&present.any);
+  return pass(next_connect, for_connect, caller, fd, &present.any, std::min<socklen_t>(size, sizeof present));
 }

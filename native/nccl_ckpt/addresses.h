@@ -5,9 +5,11 @@
 // and the first also while its NIC is dead.
 //
 // A connect is translated only if it goes to the root in the id being used, because nodes may have swapped
-// addresses. Calls from other code pass unchanged. A change between IPv4 and IPv6 is refused. A link-local
+// addresses. Kept communicators need more (keep/moves.h). Calls from other code pass unchanged. A change between IPv4 and IPv6 is refused. A link-local
 // IPv6 address keeps its old interface index.
 #pragma once
+
+#include <sys/socket.h>
 
 #include <string>
 
@@ -21,6 +23,9 @@ struct AddressMap {
   std::map<Address, Address> own;
   std::map<std::pair<Address, uint16_t>, Address> peers;  // port 0: any other
 };
+
+// Gives a peer's address its value after a move.
+void follow(const AddressMap&, sockaddr*);
 
 // These two are never called at the same time: each belongs to another state of a take.
 void arm(const std::vector<Armed>&);

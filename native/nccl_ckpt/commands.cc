@@ -6,6 +6,8 @@
 #include <stdexcept>
 
 #include "addresses.h"
+#include "keep/keep.h"
+#include "keep/moves.h"
 #include "network/choice.h"
 #include "take.h"
 #include "verbs_calls.h"
@@ -94,13 +96,36 @@ void trim(Process& self) {
   self.changed.notify_all();
 }
 
+// Arms for a take that keeps the communicators. It needs no new ids.
+void arm_to_keep(Process& self, const std::map<uint64_t, std::vector<CommRank*>>& comms, uint32_t take) {
+  require(keep::wanted(), "it was not started with --keep-communicators");
+  self.plan.clear();
+  addresses::arm(self.plan);
+  for (const auto& [id, ranks] : comms) self.plan.push_back({ranks, {}});
+  self.keeping = take;
+  self.enter(State::armed);
+}
+
 void arm(Process& self, Text words) {
   require_state(self, {State::frozen});
   const int64_t up_ms = number(next(words, ' '), kLongestMs);
   require(!self.busy() && !self.behind(self.targets), "it has made NCCL calls since the quiesce point");
-  for (const auto& refusal : self.all_refusals()) require(false, "it uses ", refusal);
+  uint32_t keeping = 0;
+  if (words.substr(0, words.find('=')) == "keep") {
+    next(words, '=');
+    keeping = number(next(words, ' '), UINT32_MAX);
+    require(keeping, "a take's number must not be 0");
+    require(next(words, '=') == "comms", "the number of communicators is missing");
+  }
+  for (const auto& refusal : self.all_refusals()) require(keeping && refusal == kInGraph, "it uses ", refusal);
   std::map<uint64_t, std::vector<CommRank*>> left;
   for (CommRank* comm : self.living) left[comm->id].push_back(comm);
+  self.up_ms = up_ms;
+  if (keeping) {
+    // Only a communicator whose calls the coordinator has compared is at a quiesce point.
+    require(number(words) == left.size(), "it has made a communicator since the quiesce point");
+    return arm_to_keep(self, left, keeping);
+  }
   std::vector<Armed> plan;
   bool connects = false;
   while (!words.empty()) {
@@ -119,7 +144,6 @@ void arm(Process& self, Text words) {
   require(left.empty(), "it has made a communicator since the quiesce point");
   addresses::arm(plan);
   self.plan = plan;
-  self.up_ms = up_ms;
   self.connects = connects;
   self.enter(State::armed);
 }
@@ -133,7 +157,17 @@ void move_addresses(Process& self, Text words) {
     require(old.size() == now.size(), "NCCL can't move between IPv4 and IPv6: ", value);
     (name.empty() ? moves.own[old] : moves.peers[{old, number(name, UINT16_MAX)}]) = now;
   }
-  addresses::move(moves);
+  if (!self.keeping) return addresses::move(moves);
+  const std::string why = keep::moves::record(self.keeping, moves);
+  require(why.empty(), why);
+}
+
+void release(Process& self, Text words) {
+  require(self.keeping, "this take does not keep the communicators");
+  require_state(self, {State::going_down, State::down});
+  require(words.empty() || words == "imports=0", "unknown word: ", words);
+  if (self.state == State::down && !self.released && self.why.empty())
+    require(keep::release(self, words.empty()), kNoThread);
 }
 
 std::string hex(uint64_t value, int digits = 16) {
@@ -162,7 +196,13 @@ std::string steps_field(const StepEnds& steps) {
          ",\"live\":" + to_string(live) + ",\"failure\":" + json(failure) + "}";
 }
 
-std::string status(Process& self, bool verbs) {
+// The status's field `keep` with a comma before it; nothing without the option.
+std::string keep_field(const Process& self, const std::string& obstacle) {
+  if (!keep::wanted()) return "";
+  return ",\"keep\":{\"obstacle\":" + json(obstacle) + ",\"released\":" + (self.released ? "true" : "false") + "}";
+}
+
+std::string status(Process& self, bool verbs, const std::string& keep_obstacle) {
   using std::to_string;
   const bool busy = self.busy();  // first, because it notices communicators that have become ready
   std::string comms, counts, refusals, settings;
@@ -189,7 +229,7 @@ std::string status(Process& self, bool verbs) {
          "},\"refusals\":[" + refusals + "],\"verbs\":" + (verbs ? "true" : "false") +
          ",\"connects\":true,\"release\":" + to_string(self.release) + ",\"settings\":{" + settings +
          "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) +
-         steps_field(self.steps) + "}";
+         steps_field(self.steps) + keep_field(self, keep_obstacle) + "}";
 }
 
 }  // namespace
@@ -215,6 +255,8 @@ void Commands::execute(Process& self, Text line) {
   } else if (whole == "down") {
     require_state(self, {State::armed, State::going_down, State::down});
     require(self.state != State::armed || go_down(self), kNoThread);
+  } else if (command == "release") {
+    release(self, line);
   } else if (command == "move") {
     move_addresses(self, line);
   } else if (command == "bind") {
@@ -232,11 +274,13 @@ void Commands::execute(Process& self, Text line) {
 }
 
 std::string Commands::answer(Text line) {
-  const bool verbs = verbs::in_use();  // takes the loader's lock, so not under ours
+  // These take the loader's lock, so not under ours.
+  const bool verbs = verbs::in_use();
+  const std::string keep_obstacle = keep::wanted() ? keep::obstacle() : "";
   const Lock lock(process().mutex);
   try {
     execute(process(), line);
-    return status(process(), verbs);
+    return status(process(), verbs, keep_obstacle);
   } catch (const std::exception& error) {
     return "{\"error\":" + json(error.what()) + "}";
   }

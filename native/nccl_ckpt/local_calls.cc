@@ -84,6 +84,8 @@ CW_EXPORT Result ncclCommDeregister(Handle handle, void* registration) {
   if (!visit.comm || !registration) return visit.result;
   const auto found = visit.comm->registrations.extract(reinterpret_cast<uintptr_t>(registration));
   if (!found) return kInvalidUsage;
+  if (visit.comm->kept && found.mapped().real)
+    visit.comm->postponed.push_back([&real, made = found.mapped().real](Handle kept) { real(kept, made); });
   if (visit.result || !visit.real || !found.mapped().real) return kSuccess;
   return visit.run([&] { return real(visit.real, found.mapped().real); });
 }
@@ -111,6 +113,8 @@ CW_EXPORT Result ncclRedOpDestroy(int op, Handle handle) {
   if (!visit.comm) return visit.result;
   const auto found = visit.comm->ops.extract(op);
   if (!found) return kInvalidArgument;
+  if (visit.comm->kept && found.mapped().real)
+    visit.comm->postponed.push_back([&real, made = found.mapped().real](Handle kept) { real(made, kept); });
   if (visit.result || !visit.real) return kSuccess;
   return visit.run([&] { return real(found.mapped().real, visit.real); });
 }

@@ -97,7 +97,11 @@ void Process::enter(State next) {
   state = next;
   loss_reported = false;
   targets.clear();
-  if (next == State::running) steps.let_go();
+  if (next == State::running) {
+    steps.let_go();
+    keeping = 0;
+    released = false;
+  }
   // An id works once, and a peer that was in doubt may have tried ours.
   if (next != State::armed)
     for (CommRank* comm : living) comm->fresh.reset();

@@ -4,6 +4,7 @@
 #include <array>
 #include <chrono>
 #include <condition_variable>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -44,6 +45,7 @@ struct CommRank {
   Handle handle = nullptr;  // the job's
   Slot real;                // empty while down
   Handle old = nullptr;     // set aside to be destroyed; whoever clears this must do so
+  Handle kept = nullptr;    // set aside while a take keeps it
   uint64_t id = 0;
   int rank = 0, size = 0, device = 0;
   Context context = nullptr;
@@ -64,6 +66,7 @@ struct CommRank {
   std::map<int, PreMulSum> ops;
   std::map<std::string, int> refusals;  // how often each is in force
   std::optional<UniqueId> fresh;
+  std::vector<std::function<void(Handle)>> postponed;  // local calls for `kept`
 
   // As ncclCommGetAsyncError, in every state. Notices when the communicator has become ready.
   Result poll();
@@ -79,6 +82,9 @@ struct Armed {
 using Key = std::tuple<uint64_t, int, int>;
 using Counts = std::map<Key, uint64_t>;
 constexpr int kCollective = -1;
+
+// The one refusal that only destroying has. These words are part of the control socket's protocol.
+constexpr char kInGraph[] = "NCCL calls in a CUDA graph";
 
 enum class State { running, frozen, armed, going_down, down, going_up, lost };
 
@@ -132,6 +138,8 @@ struct Process {
   int64_t up_ms = 0;
   bool connects = false;  // in UP; only if all peers' libraries do
   bool preparing = false, wants_up = false, verbs_closed = false;
+  uint32_t keeping = 0;   // the number of a take that keeps the communicators (keep/keep.h)
+  bool released = false;  // that take's `release` is done
   // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.
   bool loss_reported = false;
 

@@ -12,6 +12,7 @@
 #include <cstdio>
 
 #include "addresses.h"
+#include "keep/keep.h"
 #include "sockets.h"
 #include "threads.h"
 #include "verbs_calls.h"
@@ -353,6 +354,7 @@ bool prepare(Process& self) {
 }
 
 bool go_down(Process& self) {
+  if (self.keeping) return keep::go_down(self);
   if (!spawn([&self] { run_down(self); })) return false;
   self.wants_up = false;
   self.enter(State::going_down);
@@ -369,6 +371,7 @@ bool resume(Process& self, bool lease_expired) {
   }
   if (self.state == State::going_down) self.wants_up = true;
   if (self.state != State::armed && self.state != State::down) return true;
+  if (self.keeping) return keep::resume(self, lease_expired);
   const Done teardown = self.state == State::down ? std::make_shared<std::atomic<bool>>(true) : nullptr;
   const bool started = spawn([&self, teardown, lease_expired] {
     if (teardown && lease_expired) synchronize(self.plan);  // blocks while the driver's lock is held

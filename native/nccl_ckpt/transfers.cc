@@ -11,7 +11,7 @@ Result launch(Handle& handle, Stream stream, Prepare prepare, Function function)
   Call call(handle, captured ? Call::uncounted : Call::counted);
   if (call.result) return call.result;
   // The graph points into the communicator, and we see neither its launches nor its end.
-  if (captured) call.comm->refusals["NCCL calls in a CUDA graph"] = 1;
+  if (captured) call.comm->refusals[kInGraph] = 1;
   handle = call.real;
   prepare(call);
   return call.result = call.run(function);

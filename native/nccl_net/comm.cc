@@ -240,9 +240,11 @@ void Comm::wake() {
 }
 
 void Comm::remap(const std::vector<AddressChange>& moves) {
+  const uint16_t old_port = remote_.port;
   for (Address& address : remote_.addresses) {
-    const auto move =
-        std::find_if(moves.begin(), moves.end(), [&](const AddressChange& one) { return one.from == address; });
+    const auto move = std::find_if(moves.begin(), moves.end(), [&](const AddressChange& one) {
+      return one.from == address && (!one.from_port || one.from_port == old_port);
+    });
     if (move == moves.end()) continue;
     address = move->to;
     if (move->port) remote_.port = move->port;

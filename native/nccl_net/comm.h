@@ -38,7 +38,8 @@ struct Remote {
 // An address that a peer had, and where it is now.
 struct AddressChange {
   Address from, to;
-  uint16_t port;  // 0: as before
+  uint16_t port;           // 0: as before
+  uint16_t from_port = 0;  // 0: any. Peers that shared a host may be apart now
 };
 
 // Carries a communicator's messages in place of its lanes, which then carry only its control messages. All calls come

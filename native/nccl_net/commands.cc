@@ -29,6 +29,15 @@ Address parse_address(const std::string& text) {
   throw std::runtime_error(text + " is no address");
 }
 
+// Removes and returns the port of ADDRESS/PORT; 0 if there is none.
+uint16_t cut_port(std::string& word) {
+  const size_t at = word.find('/');
+  if (at == std::string::npos) return 0;
+  const auto port = static_cast<uint16_t>(std::stoul(word.substr(at + 1)));
+  word.resize(at);
+  return port;
+}
+
 }  // namespace
 
 std::string Host::answer(const std::string& line) {
@@ -65,12 +74,9 @@ std::string Host::answer(const std::string& line) {
     if (command == "remap") {
       std::vector<AddressChange> moves;
       for (std::string from, to; words >> from >> to;) {
-        uint16_t port = 0;
-        if (const size_t at = to.find('/'); at != std::string::npos) {
-          port = static_cast<uint16_t>(std::stoul(to.substr(at + 1)));
-          to.resize(at);
-        }
-        moves.push_back({parse_address(from), parse_address(to), port});
+        const uint16_t from_port = cut_port(from);
+        const uint16_t port = cut_port(to);
+        moves.push_back({parse_address(from), parse_address(to), port, from_port});
       }
       remap(moves);
       return describe();

@@ -114,6 +114,19 @@ int finalize() {
   return abi::kSuccess;
 }
 
+// Carries out a line of the control socket for libcwnccl.so in this process, and waits until that is done.
+// Returns 0, or 1 with the plugin's answer in `why`.
+extern "C" __attribute__((visibility("default"))) int cw_net_command(const char* line, char* why, size_t size) {
+  const std::lock_guard lock(mutex);
+  if (!host) return 0;
+  std::string answer;
+  host->loop.call([&] { answer = host->answer(line); });
+  for (bool draining = answer.empty(); draining; usleep(200))
+    host->loop.call([&] { draining = !host->at_rest() && !host->at_work(); });
+  snprintf(why, size, "%s", answer.c_str());
+  return answer.rfind("{\"error\"", 0) == 0;
+}
+
 int devices(int* count) {
   *count = count_devices();
   return abi::kSuccess;

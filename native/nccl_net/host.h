@@ -52,13 +52,14 @@ struct Host {
   // All at once: two hosts may have exchanged their addresses.
   void remap(const std::vector<AddressChange>& moves);
 
+  // The reply to a command. Empty if it is deferred until the connections are closed.
+  std::string answer(const std::string& line);
+
   Acceptor acceptor;
 
  private:
   enum class Flow { On, Draining, Resting };
 
-  // The reply to a command. Empty if it is deferred until the connections are closed.
-  std::string answer(const std::string& line);
   bool tick(int64_t missed);
   void nic_changed(unsigned index, const Address* address, bool usable);
 

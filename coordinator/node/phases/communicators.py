@@ -1,4 +1,4 @@
-"""Destroying and recreating the NCCL communicators of one tree, for a take or a migration
+"""Destroying and recreating the NCCL communicators of one tree, or keeping them, for a take or a migration
 (docs/internals/nccl.md).
 """
 
@@ -32,6 +32,7 @@ from cw_snapshot.snapshot.gpu.nccl.control import (
     NcclStatus,
     describe_statuses,
     polls,
+    refusals_of,
 )
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
@@ -64,13 +65,24 @@ class NcclUnreachableError(CwError):
 
 
 class NcclRefusedError(CwError):
-    """The take destroyed the job's NCCL communicators, and then found problems that still prevent a snapshot.
-    The communicators were recreated; the job runs on.
+    """The take stopped the job's NCCL communicators, and then found problems that still prevent a snapshot.
+    The communicators work again; the job runs on.
 
     Fix: resolve each listed finding. `take --force` ignores the findings, but may lose the job.
     """
 
     code = "nccl-refused"
+    exit_code = ExitCode.REFUSED
+
+
+class NcclNotKeptError(CwError):
+    """The job has NCCL calls in a CUDA graph, so its communicators must be kept, but some rank can't keep
+    them. The take has changed nothing in the job.
+
+    Fix: remove each listed obstacle, or start the job without CUDA graphs.
+    """
+
+    code = "nccl-not-kept"
     exit_code = ExitCode.REFUSED
 
 
@@ -118,6 +130,8 @@ class TreeCommunicators:
         """The time (CLOCK_MONOTONIC) of each event, by name: calls held back (`frozen`), quiesce point
         reached (`cut`), and communicators destroyed (`down`).
         """
+        self.keeps = False
+        """The ranks keep their communicators. Known after :meth:`quiesce`."""
         self._step_end = TreeStepEnd()
         self._destroying = False
         self._lost: NcclLostError | None = None
@@ -195,6 +209,8 @@ class TreeCommunicators:
             )
             if reply["step"] == "fail":
                 raise NoQuiescePointError(evidence=reply["why"])
+            if reply["step"] == "refuse":
+                raise NcclNotKeptError(evidence=reply["why"])
             if reply["step"] == "arm":
                 break
             if reply["step"] == "retry":
@@ -210,33 +226,54 @@ class TreeCommunicators:
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
         self.marks["cut"] = time.monotonic()
-        return self._step_end.trim(self.ranks, self._limit)
+        self.keeps = any("keep" in arguments for arguments in reply["values"])
+        not_kept = nccl_findings.check_kept(reply.get("not_kept", ()))
+        return [*not_kept, *self._step_end.trim(self.ranks, self._limit)]
 
     def down(self, *, verify: bool = True, force: bool = False) -> None:
-        """Destroy the communicators.
+        """Destroy the communicators. Ranks that keep them only finish their GPU work.
 
         :param verify: prove that nothing of them is left that would keep the tree from being dumped.
         """
         self._destroying = True
-        for _ in polls(self._limit):
-            statuses = self.ranks.send("down")
-            if all(status["state"] != "going-down" for status in statuses):
-                break
-        _expect(statuses, "down")
+        statuses = self._await_down("down")
         if late := set(self._find_ranks().pids) - set(self.ranks.pids):
             raise NcclFailedError(
                 pid=min(late), why="the process made its first communicator or step during the take"
             )
-        if statuses and verify:
-            self._verify_down(force=force)
+        if statuses and verify and not self.keeps:
+            self._verify(nccl_findings.after_teardown, deadlines.NCCL_WATCHDOG, force=force)
         self.marks["down"] = time.monotonic()
 
-    def _verify_down(self, *, force: bool) -> None:
-        for _ in range(3):  # threads take a moment to exit
-            time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
+    def release(self, *, dumped: bool = True, force: bool = False) -> None:
+        """Have ranks that keep their communicators close our net plugin's connections, and release their
+        imports. Call it once all nodes are down: until then a peer's kernel may wait for our data. Renews the
+        ranks' lease.
+
+        :param dumped: the driver and criu will save this tree. Otherwise its imports stay.
+        """
+        self.check_down()
+        if not self.keeps:
+            return
+        statuses = self._await_down("release" if dumped else "release imports=0")
+        if dumped:
+            self._verify(lambda tree: nccl_findings.after_release(tree, statuses), timedelta(), force=force)
+        self.marks["down"] = time.monotonic()
+
+    def _await_down(self, command: str) -> list[NcclStatus]:
+        for _ in polls(self._limit):
+            statuses = self.ranks.send(command)
+            if all(status["state"] != "going-down" for status in statuses):
+                break
+        _expect(statuses, "down")
+        return statuses
+
+    def _verify(self, check: Callable[[Tree], list[Finding]], first_wait: timedelta, *, force: bool) -> None:
+        # Threads take a moment to exit.
+        for wait in (first_wait, deadlines.NCCL_WATCHDOG, deadlines.NCCL_WATCHDOG):
+            time.sleep(wait.total_seconds())
             tree = self._find_tree()
-            found = nccl_findings.after_teardown(tree) if tree else []
-            if not (bad := remaining_refusals(found, force=force)):
+            if not (bad := remaining_refusals(check(tree) if tree else [], force=force)):
                 return
         raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
 
@@ -308,8 +345,8 @@ def _ms(time_: timedelta) -> int:
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:
     for status in statuses:
-        if status["refusals"]:
-            raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")
+        if refusals := refusals_of(status):
+            raise NcclFailedError(pid=status["pid"], why=f"it uses {refusals[0][:100]}")
         if status["state"] != state or status["why"]:
             why = status["why"][:300] or f"the process's NCCL state is {status['state'][:20]}, not {state}"
             raise NcclFailedError(pid=status["pid"], why=why)

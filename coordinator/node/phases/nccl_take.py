@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.quiesce import wants_between_steps
 from cw_snapshot.coordinator.protocol.messages.take import DumpResult, PagesResult, PauseEndResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -57,12 +57,13 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
         self._nccl.seek_step_end(wanted=bool(self._record and wants_between_steps(self._record.labels)))
         self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes)
-        if self._cut_findings:  # also if a rank has failed to trim: some memory may have been freed
+        # Also if a rank has failed to trim: some memory may have been freed.
+        if any(one.code in (BETWEEN_STEPS, WITHIN_STEP) for one in self._cut_findings):
             self._with_gpus.bytes_with_cache = self._with_gpus.bytes_by_gpu  # still preflight's
         self.stopped_since, self.pause_limit = self._nccl.marks["cut"], deadlines.GPU.total_seconds()
 
     def _lock(self) -> None:
-        self._nccl.check_down()
+        self._nccl.release(force=self._request.force)
         self._locking = time.monotonic()
         super()._lock()
 

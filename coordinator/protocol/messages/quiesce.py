@@ -49,6 +49,11 @@ class CommunicatorStatus(TypedDict):
     """
 
 
+class KeepStatus(TypedDict):
+    obstacle: str
+    """Why the process can't keep its communicators through a take; empty if it can."""
+
+
 class RankStatus(TypedDict):
     """One process's NCCL communicators and call counts: the fields that the coordinator reads of what our
     preloaded library reports (docs/internals/nccl-library.md).
@@ -65,6 +70,10 @@ class RankStatus(TypedDict):
     """
     steps: NotRequired[StepsStatus]
     """Only from a process with the hook of `--between-steps`, after its first step."""
+    refusals: NotRequired[list[str]]
+    """The features of NCCL that the process uses and that can't be recreated."""
+    keep: NotRequired[KeepStatus]
+    """Only from a process that was started with `--keep-communicators`, through an agent that knows it."""
 
 
 class StepEndReport(TypedDict):
@@ -141,7 +150,7 @@ RankStep = Literal["target", "retry", "prepare", "arm"]
 - `retry`: let the ranks make NCCL calls freely for a moment, then hold the calls back again for a new try.
 - `prepare`: have rank 0 of each NCCL communicator make the ncclUniqueId with which it will be recreated.
 - `arm`: the point is reached. Give all ranks the ncclUniqueIds with which they can recreate their
-  communicators.
+  communicators; or tell them to keep their communicators.
 """
 
 
@@ -151,11 +160,17 @@ class RankReply(TypedDict):
     """For each of the node's processes, its arguments for the next step towards the quiesce point: the NCCL
     call counts to reach, or the ids of its new communicators.
     """
+    not_kept: NotRequired[list[str]]
+    """With `arm`: why the communicators are destroyed although the job has asked to keep them. Only one node
+    gets this list, so that the user is warned once.
+    """
 
 
 class FailureReply(TypedDict):
     step: Literal["refuse", "fail"]
-    """`refuse` ends the choice of NICs, and `fail` the search for the point."""
+    """`refuse` ends the choice of NICs, or says that the communicators can neither be kept nor destroyed.
+    `fail` ends the search for the point.
+    """
     why: list[str]
 
 

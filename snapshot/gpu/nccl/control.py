@@ -19,6 +19,9 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 
 NcclStatus = dict[str, Any]
 
+GRAPHS = "NCCL calls in a CUDA graph"
+"""One of the refusals in a rank's status. These words are part of the control socket's protocol."""
+
 _KIND = "nccl"
 _ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
 _KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
@@ -35,7 +38,7 @@ _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": 
 """The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
 status.
 """
-_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict}
+_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict, "keep": dict}
 """The fields that still later versions have added, each by itself."""
 _STEPS_FIELDS = {
     **dict.fromkeys(("number", "longest_ms", "before", "after", "live"), int),
@@ -72,6 +75,7 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
             and all(isinstance(answer[name], kind) for name, kind in fields.items())
             and all(isinstance(value, str) for value in answer.get("settings", {}).values())
             and ("steps" not in answer or _is_steps(answer["steps"]))
+            and ("keep" not in answer or _is_keep(answer["keep"]))
             and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
             and all(
                 _ID.fullmatch(comm["id"])
@@ -88,6 +92,22 @@ def _is_steps(steps: Mapping[str, object]) -> bool:
     numbers = (value for value in steps.values() if isinstance(value, int))
     typed = all(type(steps[name]) is kind for name, kind in _STEPS_FIELDS.items())
     return typed and all(0 <= number < 1 << 64 for number in numbers)
+
+
+def _is_keep(keep: Mapping[str, object]) -> bool:
+    return type(keep["obstacle"]) is str and type(keep["released"]) is bool
+
+
+def can_keep(status: NcclStatus) -> bool:
+    """Return whether a process was started with `--keep-communicators`, and nothing stands against that."""
+    return "keep" in status and not status["keep"]["obstacle"]
+
+
+def refusals_of(status: NcclStatus) -> list[str]:
+    """Return the features of NCCL for which a process can't be taken. Graphs count only if the process can't
+    keep its communicators.
+    """
+    return [str(name) for name in status["refusals"] if name != GRAPHS or not can_keep(status)]
 
 
 def settings_of(status: NcclStatus) -> Mapping[str, str]:

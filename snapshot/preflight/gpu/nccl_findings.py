@@ -10,7 +10,7 @@ from contextlib import suppress
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, refusals_of
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -23,11 +23,11 @@ _JUDGED_BY_STATUS = {"nccl-environment"}
 """The codes of findings about the environment that a process started with. For a rank we know better: its
 status has the variables as NCCL has read them.
 """
-_GRAPHS = "NCCL calls in a CUDA graph"
-"""One of the refusals in a rank's status. These words are part of the control socket's protocol."""
 _CONNECTIONS = "too-many-connections"
 _RDMA = "uverbs"
 _IB_THREAD = "NCCL IbAsync"
+_SERVICE_THREAD = "NCCL Service"
+"""NCCL has one thread of this name for each rank of a communicator that does not share its parent's."""
 _STAYING_THREADS = ("NCCL BootstrapR", _IB_THREAD)
 """The names of NCCL's threads that may still run after all communicators are destroyed, without preventing a
 take. One waits for ranks to join a new communicator (NCCL's bootstrap.cc). The other waits for an RDMA
@@ -70,20 +70,27 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
         code = _RDMA if _is_about_rdma(finding) else finding.code
         return code in mine or (code == _CONNECTIONS and bool(statuses))
 
-    refused = [_feature_refusal(s["pid"], str(name)) for s in statuses for name in s["refusals"]]
+    refused = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
     reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
     return [*refused, *beside, *reported, *(one for one in findings if not goes(one))]
 
 
-def _feature_refusal(pid: int, feature: str) -> Finding:
+def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
+    pid = status["pid"]
+    evidence = f"pid {pid} {feature[:100]}"
     fix = (
         "run the job without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "
         "docs/internals/nccl-library.md explains the other reasons"
     )
-    if feature == _GRAPHS:
+    if feature == GRAPHS:
         fix = framework_switches.against_graphs(_command_and_files(pid))
+        if "keep" in status:
+            evidence += f"; it can't keep its communicators: {status['keep']['obstacle'][:200]}"
+            fix = f"remove that obstacle; or {fix}"
+        else:
+            fix += "; or start the job with `--keep-communicators`"
     what = "the job uses a part of NCCL that can't be recreated"
-    return Finding("nccl-feature", Severity.REFUSAL, what, f"pid {pid} {feature[:100]}", fix)
+    return Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix)
 
 
 def _command_and_files(pid: int) -> list[str]:
@@ -149,6 +156,14 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
         yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
 
 
+def check_kept(obstacles: Sequence[str]) -> Iterator[Finding]:
+    """Yield a warning if a job that has asked to keep its communicators gets them destroyed."""
+    if obstacles:
+        what = "the job's communicators can't be kept, so they are destroyed and recreated in the pause"
+        fix = "remove that obstacle, or start the job without `--keep-communicators`"
+        yield Finding("nccl-not-kept", Severity.WARNING, what, "; ".join(obstacles), fix)
+
+
 def check_rails(needs: Sequence[rdma.RailRequirement]) -> Iterator[Finding]:
     """Yield a refusal if no RDMA port that our net plugin uses in some process has a link."""
     if dead := [need for need in needs if need["ports"] and not need["active"]]:
@@ -166,15 +181,39 @@ def after_teardown(tree: Tree) -> list[Finding]:
     found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
     for one in facts:
         who = f"pid {one.member.pid} ({one.comm})"
-        for name in sorted({*one.files, *(mapping.name for mapping in one.mappings)}):
-            found += [
-                Finding(code, Severity.REFUSAL, what, f"{who} {name}", fix)
-                for start, (code, what, fix) in _LEFTOVERS.items()
-                if name.startswith(start)
-            ]
+        found += _leftovers(one, who)
         for name in _thread_names(one.member.pid):
             if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
                 what = "a thread of NCCL still runs"
                 fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _BYPASS_FIX
                 found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
     return found
+
+
+def after_release(tree: Tree, statuses: Sequence[NcclStatus]) -> list[Finding]:
+    """Check a tree whose NCCL communicators are kept for a take, after its ranks have released their imports
+    and connections. Return a refusal for each RDMA device that is still in use, for each communicator that
+    our wrapper does not know, and if criu would have too many TCP connections.
+    """
+    facts = forks.wait_for_forked_children(tree)
+    found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
+    known = {status["pid"]: len(status["comms"]) for status in statuses}
+    for one in facts:
+        who = f"pid {one.member.pid} ({one.comm})"
+        found += [finding for finding in _leftovers(one, who) if finding.code == _RDMA]
+        # Such a communicator's calls are not counted, so its kernels may still run.
+        services = sum(name.startswith(_SERVICE_THREAD) for name in _thread_names(one.member.pid))
+        if services > known.get(one.member.pid, 0):
+            what = "the job has a communicator that libcwnccl.so does not know"
+            evidence = f"{who} has {services} threads {_SERVICE_THREAD}"
+            found.append(Finding("nccl", Severity.REFUSAL, what, evidence, _BYPASS_FIX))
+    return found
+
+
+def _leftovers(process: ProcessInfo, who: str) -> list[Finding]:
+    return [
+        Finding(code, Severity.REFUSAL, what, f"{who} {name}", fix)
+        for name in sorted({*process.files, *(mapping.name for mapping in process.mappings)})
+        for start, (code, what, fix) in _LEFTOVERS.items()
+        if name.startswith(start)
+    ]

@@ -79,6 +79,11 @@ class NcclJob:
             self.use_stand_in()
             self.engine.environment["FAKE_NCCL_NET_STAYS"] = "1"
 
+    def keep_communicators(self) -> None:
+        """Start the job with `--keep-communicators`, on a driver that is new enough for that."""
+        self.engine.environment |= {"CWSNAP_NCCL_KEEP": "1", "NCCL_GRAPH_REGISTER": "0"}
+        self.engine.environment["FAKE_CUDA_VERSION"] = "13030"
+
     def hurry(self, seconds: int = 10) -> None:
         """For tests that wait until a limit or a lease runs out."""
         self.engine.environment["CW_SNAPSHOT_NCCL_TIMEOUT"] = f"{seconds}s"

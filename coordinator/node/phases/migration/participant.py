@@ -179,7 +179,7 @@ class MigrationParticipant(Participant):
             common |= {
                 **migration_messages.CUT.run_by(self._cut),
                 Phase.DOWN: lambda: self._nccl.down(verify=self._request.role is MigrationRole.SOURCE),
-                Phase.LOCK: self._nccl.check_down,
+                Phase.LOCK: lambda: self._nccl.release(dumped=self._request.role is MigrationRole.SOURCE),
                 **migration_messages.UP.run_by(self._up),
             }
         else:

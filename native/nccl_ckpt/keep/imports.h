@@ -1,0 +1,17 @@
+// Releases the GPU memory that NCCL has imported from other processes, and maps it again at the same addresses.
+// The driver can't restore a process that holds an import. Each function returns why it failed, or nothing.
+#pragma once
+
+#include <cstdint>
+#include <string>
+
+namespace cwsnap::keep::imports {
+
+// Why some import could not be released and mapped again.
+std::string obstacle();
+// Call it while no kernel runs and no NCCL call is open. After a failure, `map_again` undoes what was done.
+std::string release();
+// Does nothing if nothing was released. Waits up to `limit_ms` for the exporters.
+std::string map_again(int64_t limit_ms);
+
+}  // namespace cwsnap::keep::imports

@@ -1,0 +1,14 @@
+// Commands our net plugin from within the process, so that a rank can reopen its connections when its lease runs out.
+#pragma once
+
+#include <string>
+
+namespace cwsnap::keep::net_plugin {
+
+// Carries out a line of the plugin's control socket, if NCCL has loaded the plugin. Returns why it failed, or nothing.
+std::string command(const std::string& line);
+
+// The path of a loaded net plugin that takes no such commands, or nothing.
+std::string other_plugin();
+
+}  // namespace cwsnap::keep::net_plugin
