@@ -26,6 +26,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cstddef>
 #include <cerrno>
 #include <charconv>
 #include <cstdint>

@@ -251,6 +251,32 @@ static void experts(uint64_t step)
 		expect(in[peer], peer + 1, step, 1);
 }
 
+/* Splits, and a send to a rank that is further away for each file `far-N`, so to a peer that is new. */
+static void strangers(uint64_t step)
+{
+	static char reached;
+	char distance = 0, name[] = "far-1";
+	uint64_t out[WORDS], in[WORDS];
+
+	splits(step);
+	for (; told(name); name[4]++)
+		distance++;
+	MUST(ncclBcast(&distance, 1, INT8, 0, world, STREAM(0)));
+	finish(world, 0);
+	if (!distance)
+		return;
+	int from = (rank + size - distance) % size;
+	fill(out, rank + 1, step, 1);
+	MUST(ncclGroupStart());
+	MUST(ncclSend(out, WORDS, UINT64, (rank + distance) % size, second, STREAM(1)));
+	MUST(ncclRecv(in, WORDS, UINT64, from, second, STREAM(1)));
+	MUST(ncclGroupEnd());
+	finish(second, 1);
+	expect(in, from + 1, step, 1);
+	if (distance != reached)
+		printf("far-%d %d\n", reached = distance, rank);
+}
+
 static bool goes_on(struct comm *comm, int stream)
 {
 	char end = told("end");
@@ -305,7 +331,7 @@ static void (*work_of(const char *program))(uint64_t)
 		const char *program;
 		void (*work)(uint64_t);
 	} known[] = { { "1f1b", pipeline }, { "splits", splits },   { "overlap", overlap },
-		      { "ring", ring },	    { "experts", experts } };
+		      { "ring", ring },	    { "experts", experts }, { "strangers", strangers } };
 
 	for (size_t i = 0; i < sizeof(known) / sizeof(*known); i++)
 		if (!strcmp(program, known[i].program))
