@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, wit
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.node.same_step.injection import zone_variables
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import running_findings
@@ -545,7 +546,8 @@ def _start_request(
     for variable in _INTERFACE_VARIABLES:
         job.setdefault(variable, interface)
     if request.gpu:
-        job |= for_snapshots(request.job, rank, job) | {WANTS_LIBRARIES: "1"}
+        job |= for_snapshots(request.job, rank, job, keep=wants_keeping(request.labels))
+        job[WANTS_LIBRARIES] = "1"
     if request.hide_gap:
         job[wall_clock.VARIABLE] = request.hide_gap
     return wire.StartRequest(

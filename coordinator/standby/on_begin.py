@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget, with_mirror
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records import audit
@@ -576,6 +577,6 @@ def _variables(caller: StandbyClient, *, early: bool, hook: bool, mirror: int = 
         variables = wall_clock.with_library(variables, library)
     if not caller.request.gpu:
         return variables
-    added = for_snapshots(caller.job, caller.request.tree, variables)
+    added = for_snapshots(caller.job, caller.request.tree, variables, keep=wants_keeping(labels))
     variables |= {name: value for name, value in added.items() if early or name != "NCCL_RUNTIME_CONNECT"}
     return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.protocol.messages.mirror import parse_mirror_option, with_mirror
-from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
+from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps, with_keeping
 from cw_snapshot.coordinator.protocol.messages.same_step import LABEL as SAME_STEP_LABEL
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
@@ -98,6 +98,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     if same_step and not stay:
         option = "--mirror" if mirror else "--same-step"
         raise UsageError(what=f"{option} needs survivors: give --stay, and --nnodes of two or more")
+    labels = with_keeping(labels, on="keep-communicators" in given, gpu="gpu" in given)
     return StandbyRequest(
         kind=head[1],
         number=int(head[2]),

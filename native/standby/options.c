@@ -38,6 +38,10 @@ static const char help[] =
 	"  --gpu              The job uses NVIDIA GPUs.\n"
 	"  --between-steps    With --gpu: takes of a torch job wait for the end of a step, and leave out the\n"
 	"                     free blocks of its GPU memory. Give it to all of the job's containers.\n"
+	"  --keep-communicators\n"
+	"                     With --gpu: takes keep NCCL's communicators instead of recreating them, which\n"
+	"                     NCCL calls in CUDA graphs need. Give it to all of the job's containers. It has\n"
+	"                     run only on a stand-in for the driver: run `gpu-check` first.\n"
 	"  --hide-gap NAMES   After a restore, the wall clock of these libraries goes on from the snapshot,\n"
 	"                     and catches up slowly. JAX needs jaxlib.\n"
 	"  --allow-io-uring   Don't deny io_uring. A job that uses it can't be taken.\n"
@@ -68,6 +72,7 @@ static const struct option known[] = {
 	{ "files", required_argument, NULL, FOR_AGENT },
 	{ "gpu", no_argument, NULL, FOR_AGENT },
 	{ "between-steps", no_argument, NULL, FOR_AGENT },
+	{ "keep-communicators", no_argument, NULL, FOR_AGENT },
 	{ "same-step", no_argument, NULL, FOR_AGENT },
 	{ "mirror", required_argument, NULL, FOR_AGENT },
 	{ "require-proof", no_argument, NULL, FOR_AGENT },

@@ -51,6 +51,9 @@ WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
 knows the library's path. Older agents ignore it.
 """
 
+KEEPS_COMMUNICATORS = "CWSNAP_NCCL_KEEP"
+"""The environment variable that has our NCCL wrapper prepare for takes that keep the communicators."""
+
 _MUST_BE_ZERO = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
 """The names of the NCCL environment variables that must be 0 in a job. Otherwise the communicators that it
 creates after the driver has restored it fail or wait forever. The driver restores it after every take.
@@ -59,16 +62,23 @@ _ZERO = re.compile(r"\s*[+-]?(0[xX])?0+\s*")
 """Matches a value that every release of NCCL reads as 0 (strtoll(3))."""
 
 
-def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
+def for_snapshots(
+    job: str, tree: int, environment: Mapping[str, str], *, keep: bool = False
+) -> dict[str, str]:
     """Return the variables of NCCL and of frameworks that a tree of a GPU job needs in order to be taken and
     restored, except those that `environment` already sets.
 
     NCCL_HOSTID is among them, with another value for each tree. NCCL recognizes ranks on the same host by a
     hash that it keeps across a restore. On new nodes, ranks on different hosts could otherwise seem to share
     one, and exchange wrong data (NVIDIA/nccl#2348).
+
+    :param keep: the job is started with `--keep-communicators`.
     """
     wanted = {**NEEDED, **FRAMEWORK_SWITCHES, "NCCL_HOSTID": f"{job}-{tree}"}
-    return {name: value for name, value in wanted.items() if name not in environment}
+    if keep:
+        wanted["NCCL_GRAPH_REGISTER"] = "0"  # buffers that a CUDA graph has registered can't be kept
+    added = {name: value for name, value in wanted.items() if name not in environment}
+    return added | {KEEPS_COMMUNICATORS: "1"} if keep else added
 
 
 def why_no_preload() -> str:

@@ -130,6 +130,7 @@ def run(
     same_step: bool = False,
     mirror: str | int | None = None,
     between_steps: bool = False,
+    keep_communicators: bool = False,
     **settings: Unpack[Options],
 ) -> dict[str, Any]:
     """Start a job in the caller's folder and environment, like `cw-snapshot run`. Returns the document `run`
@@ -140,7 +141,9 @@ def run(
     :raises CwError: the job was refused, or could not start.
     """
     _refuse_strings(command=command, nodes=nodes)
-    words = _flags(gpu=gpu, same_step=same_step, between_steps=between_steps)
+    words = _flags(
+        gpu=gpu, same_step=same_step, between_steps=between_steps, keep_communicators=keep_communicators
+    )
     words += _values(job_id=job_id, nodes=_joined(nodes), nproc_per_node=nproc_per_node, user=user)
     words += _values(mirror=mirror)
     words += [f"--label={name}={value}" for name, value in (labels or {}).items()]

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record
@@ -144,7 +145,7 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
         environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
     )
     if request.gpu:
-        job |= for_snapshots(request.job, 0, job)
+        job |= for_snapshots(request.job, 0, job, keep=wants_keeping(request.labels))
     found = [*request.findings, *start_checks.on_node(job, gpu=request.gpu)]
     return start_tree(
         store, request, job, TreePosition(), to_record(request.job, found, strict=request.strict)

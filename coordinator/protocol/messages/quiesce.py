@@ -11,6 +11,8 @@ from cw_snapshot.errors import UsageError
 
 BETWEEN_STEPS_LABEL = "between-steps"
 """A job whose label of this name is `on` gets the hook with which takes cut between two of its steps."""
+KEEP_LABEL = "keep-communicators"
+"""A job whose label of this name is `on` starts with the variables that keep its NCCL communicators."""
 
 
 def wants_between_steps(labels: Mapping[str, str]) -> bool:
@@ -25,6 +27,21 @@ def with_between_steps(labels: Mapping[str, str], *, on: bool, gpu: bool) -> dic
     labels = {**labels, BETWEEN_STEPS_LABEL: "on"} if on else dict(labels)
     if wants_between_steps(labels) and not gpu:
         raise UsageError(what="--between-steps frees GPU memory for a take; give --gpu too")
+    return labels
+
+
+def wants_keeping(labels: Mapping[str, str]) -> bool:
+    return labels.get(KEEP_LABEL) == "on"
+
+
+def with_keeping(labels: Mapping[str, str], *, on: bool, gpu: bool) -> dict[str, str]:
+    """Return the labels of a job that is to start with or without `--keep-communicators` and `--gpu`.
+
+    :raises UsageError: the option or the label is given without `--gpu`.
+    """
+    labels = {**labels, KEEP_LABEL: "on"} if on else dict(labels)
+    if wants_keeping(labels) and not gpu:
+        raise UsageError(what="--keep-communicators is for the NCCL of a GPU job; give --gpu too")
     return labels
 
 

@@ -51,12 +51,16 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     return f"the pause was predicted as {seconds_text(predicted.pause_seconds)}; was the machine busy?"
 
 
-def _refuse_start_option(*, between_steps: bool) -> None:
-    if between_steps:
-        raise UsageError(
-            what="--between-steps is chosen when a job starts: give it to `run` or `resume-or-run`. "
-            "`take --gpu` then cuts that job between steps"
-        )
+def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> None:
+    for given, option, effect in (
+        (between_steps, "--between-steps", "cuts that job between steps"),
+        (keep_communicators, "--keep-communicators", "keeps that job's communicators"),
+    ):
+        if given:
+            raise UsageError(
+                what=f"{option} is chosen when a job starts: give it to `run` or `resume-or-run`. "
+                f"`take --gpu` then {effect}"
+            )
 
 
 @command(
@@ -102,9 +106,11 @@ def _refuse_start_option(*, between_steps: bool) -> None:
     "--gpu",
     is_flag=True,
     help="The job may use NVIDIA GPUs. Not yet tried on a real GPU; see docs/guides/gpu.md. To cut between "
-    "steps, start the job with `run --gpu --between-steps`.",
+    "steps, start the job with `run --gpu --between-steps`; to keep NCCL's communicators, with "
+    "`run --gpu --keep-communicators`.",
 )
 @click.option("--between-steps", is_flag=True, hidden=True)  # only to say where it belongs
+@click.option("--keep-communicators", is_flag=True, hidden=True)
 @click.option(
     "--force",
     is_flag=True,
@@ -124,6 +130,7 @@ def take_command(
     collapse: bool,
     gpu: bool,
     between_steps: bool,
+    keep_communicators: bool,
     force: bool,
     job: str | None,
 ) -> int:
@@ -149,7 +156,7 @@ def take_command(
         from cw_snapshot.coordinator.operations.take import plan_take, take
         from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
 
-    _refuse_start_option(between_steps=between_steps)
+    _refuse_start_options(between_steps=between_steps, keep_communicators=keep_communicators)
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan returns at once, so leave out --on-signal")

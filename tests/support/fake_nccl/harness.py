@@ -40,6 +40,7 @@ class NcclJob:
         self._program = (real_nccl if self.real else fake_nccl).build(fakes)["job"]
         self.folder = engine.folder / "meeting"
         self.driver_faults = fakes / "driver-faults"
+        self.run_options = ["--gpu"]
         self._old: dict[Path, int] = {}
         variables = {
             "CW_SNAPSHOT_LIBCUDA": fake_gpu.build(fakes)["driver"],
@@ -81,7 +82,7 @@ class NcclJob:
 
     def keep_communicators(self) -> None:
         """Start the job with `--keep-communicators`, on a driver that is new enough for that."""
-        self.engine.environment |= {"CWSNAP_NCCL_KEEP": "1", "NCCL_GRAPH_REGISTER": "0"}
+        self.run_options.append("--keep-communicators")
         self.engine.environment["FAKE_CUDA_VERSION"] = "13030"
 
     def hurry(self, seconds: int = 10) -> None:
@@ -95,7 +96,7 @@ class NcclJob:
             self.engine.environment["NCCL_SOCKET_IFNAME"] = "lo"
         script = f'exec "$@" $((NODE_RANK * {each})) {each}'
         command = ["sh", "-c", script, "sh", self._program, program, self.folder, str(self.size)]
-        self.engine.job(JOB, command, "--gpu", *(("--nodes", nodes) if nodes else ()))
+        self.engine.job(JOB, command, *self.run_options, *(("--nodes", nodes) if nodes else ()))
         self.trains()
 
     def _read(self) -> dict[Path, list[str]]:

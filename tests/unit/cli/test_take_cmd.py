@@ -129,7 +129,8 @@ def test_what_goes_together_with_a_notice(run: Run) -> None:
         assert run("take", "llama", *words).code == 2
 
 
-def test_between_steps_points_to_run(run: Run) -> None:
-    refused = run("take", "llama", "--gpu", "--between-steps")
+@pytest.mark.parametrize("option", ["--between-steps", "--keep-communicators"])
+def test_an_option_of_the_start_points_to_run(run: Run, option: str) -> None:
+    refused = run("take", "llama", "--gpu", option)
     assert refused.code == 2 and "give it to `run`" in refused.err
-    assert "`run --gpu --between-steps`" in " ".join(run("take", "--help").out.split()).replace("- ", "-")
+    assert f"`run --gpu {option}`" in " ".join(run("take", "--help").out.split()).replace("- ", "-")

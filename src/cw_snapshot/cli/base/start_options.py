@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
 from cw_snapshot.coordinator.protocol.messages.mirror import parse_mirror_option, with_mirror
-from cw_snapshot.coordinator.protocol.messages.quiesce import with_between_steps
+from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping, with_between_steps, with_keeping
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
@@ -69,6 +69,13 @@ _OPTIONS = (
         is_flag=True,
         help="With --gpu: takes and migrations of a torch job wait for the end of a step, and leave out the "
         "free blocks of its GPU memory. Run `gpu-check` first. See docs/reference/gpu.md.",
+    ),
+    click.option(
+        "--keep-communicators",
+        is_flag=True,
+        help="With --gpu: takes and migrations keep NCCL's communicators instead of recreating them, which "
+        "NCCL calls in CUDA graphs need. Needs driver 610. It has run only on a stand-in for the driver: run "
+        "`gpu-check` first. See docs/reference/gpu.md.",
     ),
     click.option(
         "--same-step",
@@ -131,6 +138,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         pass_env: tuple[str, ...],
         gpu: bool,
         between_steps: bool,
+        keep_communicators: bool,
         same_step: bool,
         mirror: str | None,
         hide_gap: str | None,
@@ -150,6 +158,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             )
         job, labelled = check_name("job id", job_id), parse_labels(labels)
         labelled = with_between_steps(labelled, on=between_steps, gpu=gpu)
+        labelled = with_keeping(labelled, on=keep_communicators, gpu=gpu)
         nodes = len(others["nodes"] or ())
         budget = parse_mirror_option(mirror)
         request = StartRequest(
@@ -194,14 +203,15 @@ def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
         raise UsageError(what=f"--lease: {error}") from error
 
 
-def _gpu_note(job: str, *, on_nodes: bool) -> str:
+def _gpu_note(request: StartRequest, *, on_nodes: bool) -> str:
     if on_nodes:
         preload = "each node preloads libcwnccl.so if it can"
     elif why := why_no_preload():
         preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
     else:
         preload = "libcwnccl.so is preloaded"
-    added = map("=".join, for_snapshots(job, 0, caller_environment()).items())
+    variables = for_snapshots(request.job, 0, caller_environment(), keep=wants_keeping(request.labels))
+    added = map("=".join, variables.items())
     return " ".join(["set for snapshots of the job's GPUs:", *added, f"({preload})"])
 
 
@@ -227,7 +237,7 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
             "Policies will not know the job's label or time limit"
         )
     if request.gpu:
-        note(_gpu_note(request.job, on_nodes=on_nodes))
+        note(_gpu_note(request, on_nodes=on_nodes))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
     if lost := request.stdin.lost or (lost if on_nodes else ""):
         note(
