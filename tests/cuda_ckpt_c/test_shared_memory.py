@@ -25,22 +25,52 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @contextmanager
-def locked(program: Path, words: str) -> Iterator[int]:
-    """The pid of a process that has done these calls, and that the driver has then locked."""
-    environment = {**os.environ, "FAKE_CUDA_DEVICE": os.devnull}
-    with subprocess.Popen(
-        [program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
-    ) as job:
+def started(program: Path, **variables: str) -> Iterator[subprocess.Popen[str]]:
+    environment = {**os.environ, "FAKE_CUDA_DEVICE": os.devnull, **variables}
+    pipe = subprocess.PIPE
+    with subprocess.Popen([program], stdin=pipe, stdout=pipe, stderr=pipe, text=True, env=environment) as job:
         try:
-            assert job.stdin and job.stdout and job.stdout.readline() == "ready\n"
-            for word in words.split():
-                print(word, file=job.stdin, flush=True)
-                assert job.stdout.readline() == "done\n", word
-            assert "/dev/shm" not in Path(f"/proc/{job.pid}/maps").read_text()
-            assert call(native_dir() / "cw-gpu", "lock", job.pid)["ok"]
-            yield job.pid
+            assert job.stdout and job.stdout.readline() == "ready\n"
+            yield job
         finally:
             job.kill()
+
+
+def do(job: subprocess.Popen[str], words: str) -> None:
+    """A call with `!` before its word must fail."""
+    assert job.stdin and job.stdout
+    for word in words.split():
+        print(word.lstrip("!"), file=job.stdin, flush=True)
+        assert job.stdout.readline() == ("failed\n" if word.startswith("!") else "done\n"), word
+
+
+@contextmanager
+def locked(program: Path, words: str) -> Iterator[int]:
+    """The pid of a process that has done these calls, and that the driver has then locked."""
+    with started(program) as job:
+        do(job, words)
+        assert "/dev/shm" not in Path(f"/proc/{job.pid}/maps").read_text()
+        assert call(native_dir() / "cw-gpu", "lock", job.pid)["ok"]
+        yield job.pid
+
+
+def test_handles_change_and_a_mapping_needs_access(program: Path, tmp_path: Path) -> None:
+    faults = tmp_path / "faults"
+    with started(program, FAKE_CUDA_FAULTS=str(faults)) as job:
+        do(job, "export import map !write access write unmap release !release !map")
+        do(job, "import new-value release import old-value")
+        faults.write_text("import -1 2 once\n")
+        do(job, "!import import")
+
+
+def test_a_checkpoint_ends_and_reports_open_descriptors(program: Path) -> None:
+    with started(program, FAKE_CUDA_DMABUF="1") as job:
+        do(job, "export import map dmabuf unmap release export")
+        for step in ("lock", "checkpoint", "back"):
+            assert call(native_dir() / "cw-gpu", step, job.pid)["ok"]
+        do(job, "!import export import")
+        said = job.communicate()[1]
+        assert "a dma-buf is open" in said and "an export is open" in said
 
 
 @pytest.mark.parametrize(
@@ -93,5 +123,6 @@ def test_the_callers_version_chooses_the_variant() -> None:
         assert look_up("cuIpcOpenMemHandle", version) == (ctypes.cast(cuda[symbol], ctypes.c_void_p).value, 0)
     assert look_up("cuIpcOpenMemHandle_v2", 12000) == (None, 1)
     assert look_up("cuMulticastCreate", 12000) == (None, 2)
-    defined = re.findall(r"^CUresult (cu\w+)\(", (real_nccl.HERE / "driver.cc").read_text(), re.MULTILINE)
+    sources = "".join((real_nccl.HERE / name).read_text() for name in ("driver.cc", "memory.cc"))
+    defined = re.findall(r"^CUresult (cu\w+)\(", sources, re.MULTILINE)
     assert [name for name in defined if not look_up(name, 13000)[0]] == [], "add them to lookup.cc"

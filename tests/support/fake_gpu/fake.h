@@ -40,6 +40,9 @@ struct fake_process {
 /* Held by the driver while calls must wait. */
 extern pthread_mutex_t fake_calls;
 
+/* If set, the driver's thread calls this at the end of each checkpoint. */
+extern void (*fake_at_checkpoint)(void);
+
 /* Makes the caller a CUDA process with the device file `path` and `bytes` at GPU_MEMORY. */
 volatile struct fake_process *fake_process_start(const char *path, uint64_t bytes, unsigned int poll_us);
 

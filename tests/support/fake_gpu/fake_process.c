@@ -51,6 +51,7 @@ static uint64_t *host_copy;
 static int descriptors[12], opened;
 static int checkpointed_with_imports;
 pthread_mutex_t fake_calls = PTHREAD_MUTEX_INITIALIZER;
+void (*fake_at_checkpoint)(void);
 
 static void (*checkpoint_nvml)(int is_checkpointed);
 
@@ -109,6 +110,8 @@ static void close_devices(void)
 {
 	if (checkpoint_nvml)
 		checkpoint_nvml(1);
+	if (fake_at_checkpoint)
+		fake_at_checkpoint();
 	if (getenv("FAKE_CUDA_MAPPED"))
 		reserve_addresses(FAKE_MAPPINGS, 4 * FAKE_MAPPING);
 	while (opened)

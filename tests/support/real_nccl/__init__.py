@@ -7,6 +7,8 @@ shows nothing about the driver, GPUDirect, NVLS or speed.
 `python -m tests.support.real_nccl` downloads the archive and CUDA's headers into a cache that clones share.
 
 FAKE_CUDA_DEVICE  a device file: with its first CUDA call the process becomes one of the fake driver's
+FAKE_CUDA_DMABUF  if set, GPUs export dma-bufs; with `pcie` also those that are mapped through PCIe
+FAKE_CUDA_FAULTS  a file of faults (fake_faults.c) for export, import, map, access, unmap, release and dmabuf
 FAKE_CUDA_VERSION from 99000 on, cuGetProcAddress has a made-up variant of an import (lookup.cc)
 FAKE_NCCL_TRACE   a folder: each collective or transfer adds a numbered line to the file named as $RANK
 FAKE_NCCL_SHM_TAG four letters with which the names of NCCL's files in /dev/shm begin (shm_names.cc)
@@ -110,8 +112,9 @@ def shared_memory() -> set[Path]:
 def _link(folder: Path) -> None:
     shared = ("-shared", "-fPIC", "-O1", "-Wno-unused-parameter")
     includes = (f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-isystem", str(_UNPACKED / "include"))
-    process = compile_c([fake_gpu.HERE / "fake_process.c"], folder / "process.o", "-c", "-fPIC", *includes)
-    sources = [HERE / f"{name}.cc" for name in ("gpu", "driver", "runtime", "kernel", "lookup")]
+    in_c = [fake_gpu.HERE / "fake_process.c", fake_gpu.HERE / "fake_faults.c"]
+    process = compile_c(in_c, folder / "process.o", "-r", "-fPIC", *includes)
+    sources = [HERE / f"{name}.cc" for name in ("gpu", "driver", "memory", "runtime", "kernel", "lookup")]
     # Without -Bsymbolic, torch's empty libcudart would answer the stand-in's calls of its own functions.
     soname = "-Wl,-soname,libcuda.so.1,-Bsymbolic-functions"
     cuda = compile_cc(sources, folder / "libcuda.so.1", str(process), *shared, *includes, soname)

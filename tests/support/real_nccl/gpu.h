@@ -5,6 +5,7 @@
 
 #include <atomic>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 
@@ -48,6 +49,7 @@ struct Physical {
   const int fd;
   const CUmemAllocationProp properties;
   const std::optional<fake_sharing> sharing;  // what the fake driver counts it as while it lives
+  CUmemGenericAllocationHandle handle = 0;
 };
 
 struct Allocation {
@@ -55,10 +57,21 @@ struct Allocation {
   size_t bytes;
   bool on_host;
   std::shared_ptr<Physical> physical;  // null unless cuMemMap made it, or legacy IPC shares it
+  int device = current;
+  std::map<std::pair<int, int>, int> access = {};  // cuMemSetAccess's flags, by the location's type and id
 };
 
 void add(Allocation allocation);
 std::optional<Allocation> find(const void* inside);
 std::optional<Allocation> remove(const void* start);
+
+inline void* pointer(CUdeviceptr address) { return reinterpret_cast<void*>(address); }
+
+// Ends a call of cuda.h that has a result.
+template <typename T>
+CUresult reply(T* to, std::common_type_t<T> value) {
+  if (to) *to = value;
+  return CUDA_SUCCESS;
+}
 
 }  // namespace gpu
