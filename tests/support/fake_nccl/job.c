@@ -9,6 +9,7 @@
  *   abort   each rank's watchdog aborts the spare communicator, and prints `aborted RANK`
  *   late    rank 1 comes late to each step's sum
  *   stick   rank 0 waits outside NCCL, one call behind the others, and prints `stuck`
+ *   hold    rank 0 keeps its next capture of a graph open, and prints `capturing`
  */
 #define _GNU_SOURCE
 #include "api.h"
@@ -324,6 +325,8 @@ static void learn(uint64_t step)
 	printf("%d %lu %016lx\n", rank, step, loss);
 }
 
+#include "job_graphs.c"
+
 /* What a program does in each step, besides the sum. */
 static void (*work_of(const char *program))(uint64_t)
 {
@@ -331,7 +334,8 @@ static void (*work_of(const char *program))(uint64_t)
 		const char *program;
 		void (*work)(uint64_t);
 	} known[] = { { "1f1b", pipeline }, { "splits", splits },   { "overlap", overlap },
-		      { "ring", ring },	    { "experts", experts }, { "strangers", strangers } };
+		      { "ring", ring },	    { "experts", experts }, { "strangers", strangers },
+		      { "graphs-mixed", mix_with_graphs } };
 
 	for (size_t i = 0; i < sizeof(known) / sizeof(*known); i++)
 		if (!strcmp(program, known[i].program))
@@ -341,7 +345,7 @@ static void (*work_of(const char *program))(uint64_t)
 
 static int train(const char *program)
 {
-	bool threads = !strcmp(program, "threads");
+	bool threads = !strcmp(program, "threads"), replays = !strcmp(program, "graphs");
 	void (*work)(uint64_t) = work_of(program);
 	pthread_t watching, working;
 	struct comm *hidden;
@@ -350,6 +354,8 @@ static int train(const char *program)
 	MUST(cuCtxSetCurrent(CONTEXT_OF(rank)));
 	if (!strcmp(program, "nvls"))
 		setenv("NCCL_NVLS_ENABLE", "1", 1);
+	if (strstr(program, "graphs"))
+		prepare_for_graphs();
 	world = create("world", true);
 	second = create("second", false);
 	if (!strcmp(program, "spare") || work == overlap || work == ring)
@@ -373,7 +379,9 @@ static int train(const char *program)
 	MUST(pthread_create(&watching, NULL, watchdog, NULL));
 	if (threads)
 		MUST(pthread_create(&working, NULL, second_thread, NULL));
-	for (uint64_t step = 1; goes_on(world, 0); step++) {
+	if (replays)
+		only_replay();
+	for (uint64_t step = 1; !replays && goes_on(world, 0); step++) {
 		if (!threads)
 			work(step);
 		usleep(NAP_US / (1 + (rank + step) % size)); /* so that ranks are rarely at the same call */
@@ -388,6 +396,7 @@ static int train(const char *program)
 	pthread_join(watching, NULL);
 	if (threads)
 		pthread_join(working, NULL);
+	drop_graph(); /* NCCL destroys no communicator while a graph uses it */
 	MUST(ncclCommDestroy(second));
 	MUST(ncclCommFinalize(world) ?: ncclCommDestroy(world));
 	printf("ended %d\n", rank);

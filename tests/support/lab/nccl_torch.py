@@ -36,6 +36,13 @@ class Training(Cluster):
     torchrun = False
     reference_nodes = "n1"
     """As many as the job has: NCCL orders the sends and receives of a group by the ranks' nodes."""
+    calls = frozenset({"ncclAllReduce", "ncclAllGather", "ncclReduceScatter", "ncclSend", "ncclRecv"})
+    """What every rank's trace must have."""
+
+    def use_graph(self) -> None:
+        """Train with an all-reduce that torch captures and replays."""
+        self.program = (JOBS / "nccl_torch_graph.py",)
+        self.calls = frozenset({"ncclAllReduce", "ncclBroadcast"})
 
     def python(self, trace: str) -> tuple[str, ...]:
         """`env`, because only the job may see these libraries."""
@@ -81,7 +88,7 @@ class Training(Cluster):
         expected = traces(engine.folder / "reference-calls")
         for rank in range(self.world):
             kinds = {line.split()[1] for line in expected[str(rank)]}
-            assert kinds >= {"ncclAllReduce", "ncclAllGather", "ncclReduceScatter", "ncclSend", "ncclRecv"}
+            assert kinds >= self.calls
             assert len(set(losses[rank].values())) == len(losses[rank]), "the job computes nothing"
         assert traces(engine.folder / "calls") == expected
         assert losses == by_step(out)

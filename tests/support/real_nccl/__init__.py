@@ -114,7 +114,8 @@ def _link(folder: Path) -> None:
     includes = (f"-I{fake_gpu.HERE}", f"-I{fake_gpu.SOURCES}", "-isystem", str(_UNPACKED / "include"))
     in_c = [fake_gpu.HERE / "fake_process.c", fake_gpu.HERE / "fake_faults.c"]
     process = compile_c(in_c, folder / "process.o", "-r", "-fPIC", *includes)
-    sources = [HERE / f"{name}.cc" for name in ("gpu", "driver", "memory", "runtime", "kernel", "lookup")]
+    names = ("gpu", "driver", "memory", "runtime", "kernel", "capture", "graphs", "runtime_graphs", "lookup")
+    sources = [HERE / f"{name}.cc" for name in names]
     # Without -Bsymbolic, torch's empty libcudart would answer the stand-in's calls of its own functions.
     soname = "-Wl,-soname,libcuda.so.1,-Bsymbolic-functions"
     cuda = compile_cc(sources, folder / "libcuda.so.1", str(process), *shared, *includes, soname)

@@ -1,7 +1,7 @@
 // The calls of cuda.h that NCCL, torch and libcwnccl.so make. Those about handles are in memory.cc.
 #include <cuda_runtime_api.h>
 
-#include "gpu.h"
+#include "graph.h"
 
 using gpu::pointer, gpu::reply;
 
@@ -38,32 +38,21 @@ CUresult cuCtxSetCurrent(CUcontext context) {
 CUresult cuCtxGetDevice(CUdevice* to) {
   return gpu::current < 0 ? CUDA_ERROR_INVALID_CONTEXT : reply(to, gpu::current);
 }
-CUresult cuCtxSynchronize() {
-  if (gpu::current < 0) return CUDA_ERROR_INVALID_CONTEXT;
-  gpu::enter();
-  gpu::wait_for_all_streams();
-  return CUDA_SUCCESS;
-}
 CUresult cuStreamCreate(CUstream* to, unsigned) {
   static std::atomic<uintptr_t> last{1 << 30};  // above the runtime's
   gpu::enter();
   return reply(to, reinterpret_cast<CUstream>(last += 16));
 }
 CUresult cuStreamDestroy(CUstream) { return CUDA_SUCCESS; }
-CUresult cuStreamQuery(CUstream stream) { return *gpu::mark(stream) ? CUDA_SUCCESS : CUDA_ERROR_NOT_READY; }
 CUresult cuLaunchHostFunc(CUstream stream, CUhostFn function, void* argument) {
   return static_cast<CUresult>(cudaLaunchHostFunc(stream, function, argument));
-}
-CUresult cuStreamIsCapturing(CUstream, CUstreamCaptureStatus* to) {
-  return reply(to, CU_STREAM_CAPTURE_STATUS_NONE);
 }
 
 // Only NCCL launches through the driver. It passes one buffer of arguments.
 CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction, void**, void** extra) {
   gpu::enter();
   if (!extra || extra[0] != CU_LAUNCH_PARAM_BUFFER_POINTER) return CUDA_ERROR_NOT_SUPPORTED;
-  gpu::enqueue(config->hStream, gpu::nccl_kernel(extra[1]));
-  return CUDA_SUCCESS;
+  return gpu::launch_nccl_kernel(config->hStream, extra);
 }
 
 // Pointers.

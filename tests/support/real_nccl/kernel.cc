@@ -1,6 +1,6 @@
 // What NCCL's kernels do, on the CPU: collectives over a ring, sends and receives, and stamps for the profiler.
 //
-// Not done: trees, PAT, LL128, registered buffers, groups of broadcasts and graphs. An average is a sum, and
+// Not done: trees, PAT, LL128, registered buffers and groups of broadcasts. An average is a sum, and
 // only integers, float and double are reduced right.
 #include <time.h>
 

@@ -102,7 +102,7 @@ struct Batch {
 struct Arguments {
   Communicator* comm;
   uint64_t channels;
-  uint8_t in_fifo;  // else offsets count from these arguments
+  uint8_t in_fifo;  // or in a graph's persistent buffer; else offsets count from these arguments
   uint32_t fifo_mask;
   const char* fifo;
 };

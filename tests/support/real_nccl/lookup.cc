@@ -6,6 +6,7 @@
 #include <cstring>
 
 #include "gpu.h"
+#include "graph_variants.h"
 
 // cuda.h renames these to their second variants.
 #undef cuGetProcAddress
@@ -31,9 +32,12 @@ struct Variant {
   const char* name;
   int since;  // the CUDA version that brought it
   void* address;
+  void* per_thread = nullptr;  // for callers whose default stream is their thread's
 };
 
 #define VARIANT(name, since, function) {#name, since, reinterpret_cast<void*>(function)}
+#define TWINS(name, since, function) \
+  {#name, since, reinterpret_cast<void*>(function), reinterpret_cast<void*>(function##_ptsz)}
 #define ANY_VERSION(name) {#name, 0, reinterpret_cast<void*>(name)}
 
 // The newest variant of a name comes first.
@@ -45,6 +49,27 @@ const Variant kVariants[] = {
     VARIANT(cuMemImportFromShareableHandle, 99000, cuMemImportFromShareableHandle_v2),
     VARIANT(cuMemImportFromShareableHandle, 10020, cuMemImportFromShareableHandle),
     VARIANT(cuMulticastCreate, 12010, cuMulticastCreate),
+    VARIANT(cuGraphAddDependencies, 12030, cuGraphAddDependencies_v2),
+    VARIANT(cuGraphAddDependencies, 10000, cuGraphAddDependencies),
+    VARIANT(cuGraphAddNode, 12030, cuGraphAddNode_v2),
+    VARIANT(cuGraphAddNode, 12020, cuGraphAddNode),
+    VARIANT(cuGraphExecUpdate, 12000, cuGraphExecUpdate_v2),
+    VARIANT(cuGraphExecUpdate, 10020, cuGraphExecUpdate),
+    VARIANT(cuGraphInstantiate, 11000, cuGraphInstantiate_v2),
+    VARIANT(cuGraphInstantiate, 10000, cuGraphInstantiate),
+    VARIANT(cuGraphInstantiateWithFlags, 11040, cuGraphInstantiateWithFlags),
+    TWINS(cuGraphInstantiateWithParams, 12000, cuGraphInstantiateWithParams),
+    TWINS(cuGraphLaunch, 10000, cuGraphLaunch),
+    TWINS(cuStreamBeginCapture, 10010, cuStreamBeginCapture_v2),
+    TWINS(cuStreamBeginCapture, 10000, cuStreamBeginCapture),
+    TWINS(cuStreamBeginCaptureToGraph, 12030, cuStreamBeginCaptureToGraph),
+    TWINS(cuStreamEndCapture, 10000, cuStreamEndCapture),
+    TWINS(cuStreamGetCaptureInfo, 12030, cuStreamGetCaptureInfo_v3),
+    TWINS(cuStreamGetCaptureInfo, 11030, cuStreamGetCaptureInfo_v2),
+    TWINS(cuStreamGetCaptureInfo, 10010, cuStreamGetCaptureInfo),
+    TWINS(cuStreamIsCapturing, 10000, cuStreamIsCapturing),
+    VARIANT(cuStreamUpdateCaptureDependencies, 12030, cuStreamUpdateCaptureDependencies_v2),
+    VARIANT(cuStreamUpdateCaptureDependencies, 11030, cuStreamUpdateCaptureDependencies),
     ANY_VERSION(cuCtxGetCurrent),
     ANY_VERSION(cuCtxGetDevice),
     ANY_VERSION(cuCtxSetCurrent),
@@ -58,6 +83,17 @@ const Variant kVariants[] = {
     ANY_VERSION(cuDriverGetVersion),
     ANY_VERSION(cuGetErrorName),
     ANY_VERSION(cuGetErrorString),
+    ANY_VERSION(cuGraphAddChildGraphNode),
+    ANY_VERSION(cuGraphAddEventRecordNode),
+    ANY_VERSION(cuGraphChildGraphNodeGetGraph),
+    ANY_VERSION(cuGraphClone),
+    ANY_VERSION(cuGraphCreate),
+    ANY_VERSION(cuGraphDestroy),
+    ANY_VERSION(cuGraphExecChildGraphNodeSetParams),
+    ANY_VERSION(cuGraphExecDestroy),
+    ANY_VERSION(cuGraphGetNodes),
+    ANY_VERSION(cuGraphNodeGetType),
+    ANY_VERSION(cuGraphRetainUserObject),
     ANY_VERSION(cuInit),
     ANY_VERSION(cuIpcCloseMemHandle),
     ANY_VERSION(cuIpcGetMemHandle),
@@ -88,8 +124,11 @@ const Variant kVariants[] = {
     ANY_VERSION(cuPointerGetAttribute),
     ANY_VERSION(cuStreamCreate),
     ANY_VERSION(cuStreamDestroy),
-    ANY_VERSION(cuStreamIsCapturing),
     ANY_VERSION(cuStreamQuery),
+    ANY_VERSION(cuStreamSynchronize),
+    ANY_VERSION(cuThreadExchangeStreamCaptureMode),
+    ANY_VERSION(cuUserObjectCreate),
+    ANY_VERSION(cuUserObjectRelease),
 };
 
 }  // namespace
@@ -100,7 +139,7 @@ CUresult cuDriverGetVersion(int* to) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuGetProcAddress_v2(const char* name, void** to, int version, cuuint64_t,
+CUresult cuGetProcAddress_v2(const char* name, void** to, int version, cuuint64_t flags,
                              CUdriverProcAddressQueryResult* status) {
   int newest;
   cuDriverGetVersion(&newest);
@@ -109,7 +148,8 @@ CUresult cuGetProcAddress_v2(const char* name, void** to, int version, cuuint64_
   *to = nullptr;
   for (const Variant& variant : kVariants) {
     if (*to || strcmp(variant.name, name) != 0) continue;
-    *to = version >= variant.since ? variant.address : nullptr;
+    const bool per_thread = flags == CU_GET_PROC_ADDRESS_PER_THREAD_DEFAULT_STREAM && variant.per_thread;
+    *to = version < variant.since ? nullptr : per_thread ? variant.per_thread : variant.address;
     result = *to ? CU_GET_PROC_ADDRESS_SUCCESS : CU_GET_PROC_ADDRESS_VERSION_NOT_SUFFICIENT;
   }
   if (status) *status = result;

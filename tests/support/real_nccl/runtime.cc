@@ -6,20 +6,9 @@
 
 #include <cstdio>
 #include <cstring>
-#include <mutex>
 #include <string>
 
-#include "gpu.h"
-
-struct CUevent_st {
-  gpu::Marker get() {
-    const std::lock_guard lock(mutex);
-    return marker;
-  }
-
-  std::mutex mutex;
-  gpu::Marker marker = std::make_shared<std::atomic<bool>>(true);
-};
+#include "graph.h"
 
 namespace {
 
@@ -122,20 +111,28 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** to, unsign
 
 // Memory.
 
-cudaError_t cudaMalloc(void** to, size_t bytes) { return allocate(to, bytes, false); }
-cudaError_t cudaMallocAsync(void** to, size_t bytes, cudaStream_t) { return cudaMalloc(to, bytes); }
-cudaError_t cudaMallocFromPoolAsync(void** to, size_t bytes, cudaMemPool_t, cudaStream_t) {
-  return cudaMalloc(to, bytes);
+cudaError_t cudaMalloc(void** to, size_t bytes) {
+  if (const CUresult error = gpu::check_unsafe_call()) return cudaError_t(error);
+  return allocate(to, bytes, false);
 }
-cudaError_t cudaHostAlloc(void** to, size_t bytes, unsigned) { return allocate(to, bytes, true); }
+cudaError_t cudaMallocAsync(void** to, size_t bytes, cudaStream_t) { return allocate(to, bytes, false); }
+cudaError_t cudaMallocFromPoolAsync(void** to, size_t bytes, cudaMemPool_t, cudaStream_t) {
+  return allocate(to, bytes, false);
+}
+cudaError_t cudaHostAlloc(void** to, size_t bytes, unsigned) {
+  if (const CUresult error = gpu::check_unsafe_call()) return cudaError_t(error);
+  return allocate(to, bytes, true);
+}
 cudaError_t cudaFree(void* start) {
   if (!start) return entered();
-  cudaDeviceSynchronize();
+  if (const CUresult error = gpu::check_unsafe_call()) return cudaError_t(error);
+  gpu::enter();
+  gpu::wait_for_all_streams();
   return deallocate(start);
 }
 cudaError_t cudaFreeHost(void* start) { return cudaFree(start); }
 cudaError_t cudaFreeAsync(void* start, cudaStream_t stream) {
-  gpu::enqueue_call(stream, [start] { deallocate(start); });
+  gpu::enqueue_call(gpu::stream_of(stream), [start] { deallocate(start); });
   return cudaSuccess;
 }
 cudaError_t cudaMemPoolCreate(cudaMemPool_t* to, const cudaMemPoolProps*) {
@@ -169,25 +166,27 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* to, const void* addr
   return cudaGetDevice(&to->device);
 }
 
-// As in CUDA, pageable memory is the caller's again when the call returns.
-cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
-  gpu::enter();
+// As in CUDA, pageable memory is the caller's again when the call returns. A graph reads it in each replay.
+cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind, cudaStream_t handle) {
+  const auto copy = [=] { memmove(to, from, bytes); };
+  if (const auto result = gpu::capture(handle, {CU_GRAPH_NODE_TYPE_MEMCPY, [=] { return gpu::task_of(copy); }}))
+    return cudaError_t(*result);
+  const CUstream stream = gpu::stream_of(handle);
   if (gpu::find(from)) {
-    gpu::enqueue_call(stream, [=] { memmove(to, from, bytes); });
+    gpu::enqueue_call(stream, copy);
   } else {
     const std::string staged(static_cast<const char*>(from), bytes);
     gpu::enqueue_call(stream, [=] { memcpy(to, staged.data(), bytes); });
   }
-  return gpu::find(to) ? cudaSuccess : cudaStreamSynchronize(stream);
+  if (!gpu::find(to)) gpu::wait_for(gpu::mark(stream));
+  return cudaSuccess;
 }
 cudaError_t cudaMemcpy(void* to, const void* from, size_t bytes, cudaMemcpyKind kind) {
   cudaMemcpyAsync(to, from, bytes, kind, nullptr);
   return cudaStreamSynchronize(nullptr);
 }
 cudaError_t cudaMemsetAsync(void* start, int value, size_t bytes, cudaStream_t stream) {
-  gpu::enter();
-  gpu::enqueue_call(stream, [=] { fill(start, value, bytes); });
-  return cudaSuccess;
+  return cudaError_t(gpu::submit(stream, CU_GRAPH_NODE_TYPE_MEMSET, [=] { fill(start, value, bytes); }));
 }
 cudaError_t cudaMemset(void* start, int value, size_t bytes) {
   cudaMemsetAsync(start, value, bytes, nullptr);
@@ -211,20 +210,13 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   *least = 0;
   return give(greatest, -3);
 }
-cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
-  gpu::enter();
-  gpu::wait_for(gpu::mark(stream));
-  return cudaSuccess;
-}
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return cudaError_t(cuStreamSynchronize(stream)); }
 cudaError_t cudaDeviceSynchronize() {
   gpu::enter();
-  gpu::wait_for_all_streams();
-  return cudaSuccess;
+  return cudaError_t(cuCtxSynchronize());
 }
 cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void* argument) {
-  gpu::enter();
-  gpu::enqueue_call(stream, [=] { function(argument); });
-  return cudaSuccess;
+  return cudaError_t(gpu::submit(stream, CU_GRAPH_NODE_TYPE_HOST, [=] { function(argument); }));
 }
 
 // Events.
@@ -235,39 +227,14 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
   delete event;
   return entered();
 }
-cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
-  gpu::enter();
-  const std::lock_guard lock(event->mutex);
-  return give(&event->marker, gpu::mark(stream));
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) { return cudaEventRecordWithFlags(event, stream, 0); }
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned flags) {
+  return cudaError_t(cuEventRecordWithFlags(event, stream, flags));
 }
-cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
-  return cudaEventRecord(event, stream);
-}
-cudaError_t cudaEventQuery(cudaEvent_t event) {
-  gpu::enter();
-  return *event->get() ? cudaSuccess : cudaErrorNotReady;
-}
-cudaError_t cudaEventSynchronize(cudaEvent_t event) {
-  gpu::enter();
-  gpu::wait_for(event->get());
-  return cudaSuccess;
-}
-cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
-  gpu::enter();
-  if (const gpu::Marker marker = event->get(); !*marker)
-    gpu::enqueue(stream, [marker] { return *marker ? gpu::Progress::kDone : gpu::Progress::kNone; });
-  return cudaSuccess;
-}
-
-// No stream is ever captured into a graph.
-
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* to) {
-  return give(to, cudaStreamCaptureStatusNone);
-}
-cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* to, unsigned long long*,
-                                     cudaGraph_t*, const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
-  return cudaStreamIsCapturing(stream, to);
+cudaError_t cudaEventQuery(cudaEvent_t event) { return cudaError_t(cuEventQuery(event)); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return cudaError_t(cuEventSynchronize(event)); }
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) {
+  return cudaError_t(cuStreamWaitEvent(stream, event, flags));
 }
 
 extern "C" {
@@ -275,18 +242,12 @@ extern "C" {
 // CUDA 12's names, which Debian's archive links. If one is missing, the linker takes the archive's own stubs,
 // and those then fail every call.
 cudaError_t cudaGetDeviceProperties_v2(cudaDeviceProp* to, int device) { return cudaGetDeviceProperties(to, device); }
-cudaError_t cudaStreamGetCaptureInfo_v2(cudaStream_t stream, cudaStreamCaptureStatus* to) {
-  return cudaStreamIsCapturing(stream, to);
-}
-cudaError_t cudaStreamGetCaptureInfo_v3(cudaStream_t stream, cudaStreamCaptureStatus* to) {
-  return cudaStreamIsCapturing(stream, to);
-}
 cudaError_t cudaGetDriverEntryPoint(const char* name, void** to, unsigned long long flags,
                                     cudaDriverEntryPointQueryResult* status) {
   return cudaGetDriverEntryPointByVersion(name, to, gpu::kVersion, flags, status);
 }
 
-// NCCL links these, mostly for graphs. The label avoids a clash with the header's declaration.
+// NCCL links these. The label avoids a clash with the header's declaration.
 #define UNSUPPORTED(name)                                               \
   cudaError_t unsupported_##name() __asm__(#name);                      \
   cudaError_t unsupported_##name() {                                    \
@@ -294,12 +255,5 @@ cudaError_t cudaGetDriverEntryPoint(const char* name, void** to, unsigned long l
     return cudaErrorNotSupported;                                       \
   }
 UNSUPPORTED(cudaDeviceGetByPCIBusId)
-UNSUPPORTED(cudaGraphAddDependencies)
-UNSUPPORTED(cudaGraphAddDependencies_v2)
-UNSUPPORTED(cudaGraphAddEventRecordNode)
-UNSUPPORTED(cudaGraphRetainUserObject)
 UNSUPPORTED(cudaMemcpyBatchAsync)
-UNSUPPORTED(cudaStreamUpdateCaptureDependencies)
-UNSUPPORTED(cudaStreamUpdateCaptureDependencies_v2)
-UNSUPPORTED(cudaUserObjectCreate)
 }
