@@ -116,6 +116,13 @@ class TakeReport:
         return sum(facts["processes"] for facts in self.node_facts.values())
 
     @property
+    def communicators(self) -> str | None:
+        """Whether NCCL's communicators were `kept` or `recreated`. All trees do the same. None if the job has
+        none, or if its agents are too old to say.
+        """
+        return next(filter(None, (facts.get("communicators") for facts in self.node_facts.values())), None)
+
+    @property
     def pages(self) -> dict[str, int]:
         """How many bytes and chunks the take read, found to be zero or duplicate, and stored, summed over all
         trees. The keys are the fields of `WriteStats`.
@@ -151,6 +158,7 @@ class TakeReport:
             "processes": self.processes,
             "pages": self.pages,
             "stopped_job": self.stopped_job,
+            "communicators": self.communicators,
             "nodes": self.nodes,
             "node_times": self.node_times,
             "node_facts": self.node_facts,

@@ -97,6 +97,8 @@ class DriverFeature(Enum):
     """The driver can put a process's saved GPU state on other GPUs than those it was saved from."""
     CUSTOM_STORAGE = "GPUs from a snapshot that was taken with `gpu_custom_storage`"
     """The driver lets us copy a process's GPU memory ourselves."""
+    KEEPING = "GPUs from a snapshot that keeps NCCL's communicators"
+    """The driver brings back CUDA graphs and exported memory, and lets processes import that memory again."""
 
 
 class GpuBackend(ABC):

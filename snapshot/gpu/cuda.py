@@ -36,6 +36,7 @@ from cw_snapshot.snapshot.native import program
 _SINCE = {
     DriverFeature.CHECKPOINTS: (12080, 570),
     DriverFeature.OTHER_GPUS: (13000, 580),
+    DriverFeature.KEEPING: (13030, 610),
     DriverFeature.CUSTOM_STORAGE: (13040, 615),
 }
 """For each checkpoint feature that we need of NVIDIA's driver, the first CUDA version and driver release that

@@ -243,6 +243,24 @@ def contexts() -> list[GpuContext]:
     return list(found.values())
 
 
+def links(uuids: Sequence[str]) -> dict[str, str]:
+    """Return how each two of these GPUs reach each other, such as `NVLink`. A key is both UUIDs with a space
+    between. Pairs that NVML does not tell are missing.
+    """
+    with suppress(OSError, subprocess.SubprocessError):
+        answer = subprocess.run(
+            _NVML,
+            input=f"links {' '.join(uuids)}",
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=True,
+            timeout=_LIMIT.total_seconds(),
+        )
+        return dict(re.findall(r"^(\S+ \S+), (.+)$", answer.stdout, re.MULTILINE))
+    return {}
+
+
 class OpenNvmlInventory:
     """Reads the GPUs while a job is paused, from an NVML that was started before: each run of nvidia-smi
     would initialize NVML anew. If NVML is missing, fails or hangs, nvidia-smi is asked after all, so no check

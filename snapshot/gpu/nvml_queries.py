@@ -1,8 +1,8 @@
-"""A program that answers queries about the GPUs' memory from NVML, in the format of nvidia-smi.
+"""A program that answers queries about the GPUs from NVML, in the format of nvidia-smi.
 
 It runs in a process of its own, since a sick driver hangs or crashes its callers, and needs only the standard
-library. Each line on stdin is a query: `gpus` or `processes`. The answer is its rows and an empty line. If a
-query can't be answered, the program prints why to stderr and exits with status 1.
+library. Each line on stdin is a query: `gpus`, `processes` or `links UUID...`. The answer is its rows and an
+empty line. If a query can't be answered, the program prints why to stderr and exits with status 1.
 
 Numbers and layouts are those of nvml.h. Every driver that can checkpoint has these functions.
 """
@@ -10,6 +10,7 @@ Numbers and layouts are those of nvml.h. Every driver that can checkpoint has th
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import sys
 from collections.abc import Iterator
@@ -20,6 +21,11 @@ _INSUFFICIENT_SIZE = 7
 _TEXT_BYTES = 96
 _UNKNOWN_SIZE = (1 << 64) - 1
 _UNKNOWN = "[N/A]"
+_P2P_READ = 0
+_P2P_WRITE = 1
+_P2P_NVLINK = 2
+_PCIE_PATHS = {0: "PIX", 10: "PIX", 20: "PXB", 30: "PHB", 40: "NODE", 50: "SYS"}
+"""nvmlGpuTopologyLevel_t, by the names of `nvidia-smi topo -m`."""
 
 
 class _NvmlMemory(ctypes.Structure):
@@ -94,12 +100,44 @@ def _process_rows(nvml: ctypes.CDLL) -> Iterator[str]:
             yield f"{uuid}, {one.pid}, {_UNKNOWN if one.used == _UNKNOWN_SIZE else one.used >> 20}"
 
 
+def _link(nvml: ctypes.CDLL, one: c_void_p, other: c_void_p) -> str:
+    """Return how two GPUs reach each other; empty if NVML does not tell."""
+    works = {}
+    for kind in (_P2P_READ, _P2P_WRITE, _P2P_NVLINK):
+        status = c_uint()
+        if nvml.nvmlDeviceGetP2PStatus(one, other, kind, byref(status)):
+            return ""
+        works[kind] = not status.value
+    peer_to_peer = works[_P2P_READ] and works[_P2P_WRITE]
+    if peer_to_peer and works[_P2P_NVLINK]:  # their places on the bus don't matter then
+        return "NVLink"
+    level = c_uint()
+    if nvml.nvmlDeviceGetTopologyCommonAncestor(one, other, byref(level)):
+        return ""
+    return f"PCIe ({_PCIE_PATHS.get(level.value, level.value)}) {'with' if peer_to_peer else 'without'} P2P"
+
+
+def _link_rows(nvml: ctypes.CDLL, *uuids: str) -> Iterator[str]:
+    devices = {}
+    for uuid in uuids:
+        device = c_void_p()
+        if not nvml.nvmlDeviceGetHandleByUUID(uuid.encode(), byref(device)):
+            devices[uuid] = device
+    for one, other in itertools.combinations(devices, 2):
+        if link := _link(nvml, devices[one], devices[other]):
+            yield f"{one} {other}, {link}"
+
+
 def main() -> None:
     try:
         nvml = ctypes.CDLL(os.environ.get("CW_SNAPSHOT_LIBNVML") or "libnvidia-ml.so.1")
         _require(nvml.nvmlInit_v2(), "nvmlInit")
         for query in sys.stdin:
-            rows = {"gpus": _gpu_rows, "processes": _process_rows}[query.strip()](nvml)
+            name, *uuids = query.split()
+            if name == "links":
+                rows = _link_rows(nvml, *uuids)
+            else:
+                rows = {"gpus": _gpu_rows, "processes": _process_rows}[name](nvml)
             print("".join(f"{row}\n" for row in rows), flush=True)
     except (OSError, AttributeError) as error:  # ctypes raises the second for a missing function
         sys.exit(str(error))

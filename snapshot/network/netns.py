@@ -68,8 +68,23 @@ def addresses() -> dict[str, list[str]]:
     """Return this network namespace's global addresses as text, by interface. Loopback and link-local ones
     are left out.
     """
+    return _addresses("scope", "global")
+
+
+def usable_interfaces(*, ipv6: bool) -> list[str]:
+    """Return this network namespace's interfaces that are up and have an address of one family, as our net
+    plugin finds them. A link-local IPv6 address does not count.
+    """
+    return sorted(
+        name
+        for name, found in _addresses("up").items()
+        if any((":" in one) == ipv6 and not one.startswith("fe80:") for one in found)
+    )
+
+
+def _addresses(*filters: str) -> dict[str, list[str]]:
     done = subprocess.run(
-        [tool("ip"), "-json", "address", "show", "scope", "global"],
+        [tool("ip"), "-json", "address", "show", *filters],
         capture_output=True,
         text=True,
         errors="replace",

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
-from cw_snapshot.snapshot.gpu import monitors, rdma
+from cw_snapshot.snapshot.gpu import kept_layout, monitors, rdma
 from cw_snapshot.snapshot.gpu.backend import (
     DriverFeature,
     GpuBackend,
@@ -89,6 +89,17 @@ class RdmaPortsMissingError(RestoreRefusedError):
     code = "rdma-ports-missing"
 
 
+class KeptLayoutDiffersError(RestoreRefusedError):
+    """The job keeps its NCCL communicators, which need GPUs and NICs that are laid out as on its old node.
+    This node's differ; nothing was started.
+
+    Fix: choose a node of the same kind, and give the job the GPUs in the same places. `nvidia-smi topo -m`
+    shows a node's layout. A job that is started without `--keep-communicators` can move to other layouts.
+    """
+
+    code = "kept-layout-differs"
+
+
 class GpuDriverTooOldError(RestoreRefusedError):
     """The GPU driver of this machine can't restore the job's memory to {gpus}; nothing was started.
 
@@ -98,13 +109,15 @@ class GpuDriverTooOldError(RestoreRefusedError):
     code = "gpu-driver-too-old"
 
 
-def check_driver_version(*, other_gpus: bool, arenas: bool = False) -> None:
+def check_driver_version(*, other_gpus: bool, arenas: bool = False, kept: bool = False) -> None:
     """Raise :class:`GpuDriverTooOldError` unless this machine's NVIDIA driver can restore a job onto the GPUs
     that it had at the take or, with `other_gpus`, onto different ones.
 
     :param arenas: the snapshot has the job's GPU memory apart from its processes.
+    :param kept: the snapshot has live NCCL communicators.
     """
     needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
+    needs = DriverFeature.KEEPING if kept else needs
     needs = DriverFeature.CUSTOM_STORAGE if arenas else needs
     why, fix = CudaBackend.missing_support(needs)
     if why:
@@ -213,6 +226,21 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
     return found
 
 
+def _check_kept_layout(
+    metadata: Mapping[str, Any], pairs: Mapping[str, str], root: roots.Root
+) -> list[Finding]:
+    """:raises KeptLayoutDiffersError: the tree keeps its communicators, and this node does not suit them."""
+    gpu = metadata["gpu"]
+    if "kept" not in gpu:
+        return []
+    used = [one["uuid"] for one in gpu["gpus"] if gpu["bytes"].get(one["uuid"])]
+    targets = {uuid: pairs.get(uuid, uuid) for uuid in used}
+    differences, warnings = kept_layout.compare(gpu["kept"], targets, metadata.get("rdma_rails", ()), root)
+    if differences:
+        raise KeptLayoutDiffersError(evidence=differences)
+    return warnings
+
+
 def check_gpus(
     metadata: Mapping[str, Any], root: roots.Root, read: Callable[[], list[GpuDevice]] | None = None
 ) -> tuple[dict[str, str], list[Finding]]:
@@ -230,12 +258,13 @@ def check_gpus(
     used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
     if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
         raise GpusDifferError(evidence=divided)
-    check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")))
+    check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")), kept="kept" in gpu)
     found = []
     if rails := metadata.get("rdma_rails"):
         found += check_rails(rails, rdma.ports(root))
     else:
         _check_rdma_devices(metadata.get("rdma_devices", ()), root)
+    found += _check_kept_layout(metadata, pairs, root)
     if pairs:
         evidence = ", ".join(f"{old} -> {new}" for old, new in pairs.items() if old != new)
         found.append(

@@ -28,7 +28,7 @@ from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
-from cw_snapshot.snapshot.gpu import forks, rdma
+from cw_snapshot.snapshot.gpu import forks, kept_layout, rdma
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import (
@@ -44,6 +44,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, can_keep
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
@@ -100,6 +101,12 @@ class GpuTreeTake(TreeTake):
     """For each GPU's UUID, the job's memory before it freed its cache for this take. Its next step needs that
     much again, so a restore must find it free.
     """
+    communicators: str | None = None
+    """Whether the take has `kept` or `recreated` NCCL's communicators; None if the tree has none."""
+    _layout = kept_layout.empty()
+    """What the communicators need of a node if they are kept."""
+    _may_keep = False
+    """Whether all ranks of this tree could keep their communicators at preflight."""
     _cuda_processes = 0
     _ended = False
     _restored = False
@@ -147,6 +154,7 @@ class GpuTreeTake(TreeTake):
             found += driver_findings.check_breakpoints(facts)
             self._gpus = gpu_inventory.attribute_to_job([gpu for gpu in gpus if gpu.uuid], running, users)
             self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
+            found += self._record_layout(users)
             found += gpu_findings.check_driver()
             found += self._choose_storage(users, running)
             rewritable = 0 if self._limits.pause is None else job.private_bytes
@@ -158,6 +166,15 @@ class GpuTreeTake(TreeTake):
         ports = rdma.ports(self._root_dir) if users else None
         needs = [rdma.rail_requirement(rails, hca, ports or ()) for rails, hca in users]
         return [need for place, need in enumerate(needs) if need not in needs[:place]]
+
+    def _record_layout(self, users: Sequence[int]) -> list[Finding]:
+        """Only the quiesce point tells whether the communicators are kept, and by then the job is paused."""
+        statuses = NcclRanks(users).send("status")
+        if not any("keep" in status for status in statuses):
+            return []
+        self._may_keep = all(map(can_keep, statuses))
+        self._layout = kept_layout.describe(statuses, self._gpus, self._root_dir, uses_rdma=bool(self._rails))
+        return list(kept_layout.check_recorded(self._layout, self._gpus)) if self._may_keep else []
 
     def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
         """A hook for choosing where GPU memory goes. In this class it goes into the job's processes."""
@@ -177,7 +194,11 @@ class GpuTreeTake(TreeTake):
         :meth:`metadata`; nothing if it uses no GPU.
         """
         gpus = [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._gpus]
-        found = {"gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu}, "job_gpus": list(self.bytes_by_gpu)}
+        kept = {"kept": self._layout} if self._may_keep else {}
+        found = {
+            "gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu, **kept},
+            "job_gpus": list(self.bytes_by_gpu),
+        }
         rails = {"rdma_rails": list(self._rails)} if self._rails else {}
         return {**found, "rdma_devices": list(self._rdma), **rails} if gpus else {}
 
@@ -395,6 +416,10 @@ class GpuTreeTake(TreeTake):
                 "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
                 "bytes": {uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in held.items()},
             }
+            if self.communicators == KEPT:  # within `gpu`, so that agents which can't compare it refuse
+                found["gpu"]["kept"] = self._layout
+            if self.communicators:
+                found["communicators"] = self.communicators
             # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
             found["job_gpus"] = [gpu.uuid for gpu in self._gpus]
             if self._rdma:

@@ -64,4 +64,5 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
         "directories": metadata["directories"],
         "sockets": metadata["sockets"],
         "stdio": metadata["stdio"],
+        "communicators": metadata.get("communicators"),
     }

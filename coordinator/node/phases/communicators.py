@@ -26,7 +26,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
 from cw_snapshot.snapshot.gpu.nccl.control import (
+    KEPT,
     POLL_SECONDS,
+    RECREATED,
     NcclFailedError,
     NcclRanks,
     NcclStatus,
@@ -38,6 +40,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 
 
 class NoQuiescePointError(CwError):
@@ -132,6 +135,9 @@ class TreeCommunicators:
         """
         self.keeps = False
         """The ranks keep their communicators. Known after :meth:`quiesce`."""
+        self.treatment: str | None = None
+        """The same for reports: `kept` or `recreated`; None if the tree has no communicator."""
+        self._if_destroyed: list[Finding] = []
         self._step_end = TreeStepEnd()
         self._destroying = False
         self._lost: NcclLostError | None = None
@@ -142,9 +148,15 @@ class TreeCommunicators:
         tree = self._find_tree()
         return NcclRanks(member.pid for member in (tree.living if tree else ()))
 
-    def filter_findings(self, findings: list[Finding]) -> list[Finding]:
-        """Return preflight's findings without those that DOWN resolves, and with those that prevent it."""
-        return nccl_findings.before_teardown(findings, self._find_ranks().send("status"))
+    def filter_findings(self, findings: list[Finding], *, plan_only: bool = False) -> list[Finding]:
+        """Return preflight's findings without those that DOWN resolves, and with those that prevent it.
+
+        :param plan_only: :meth:`quiesce` won't follow, which tells the obstacles to keeping.
+        """
+        statuses = self._find_ranks().send("status")
+        found = nccl_findings.before_teardown(findings, statuses)
+        found, self._if_destroyed = nccl_findings.split_for_keeping(found, statuses)
+        return [*found, *nccl_findings.predict_not_kept(statuses)] if plan_only else found
 
     def choose_nics(self, *, force: bool = False) -> list[Finding]:
         """Test which NICs reach the other nodes, and choose those over which the ranks will recreate their
@@ -194,7 +206,7 @@ class TreeCommunicators:
         self._renewing.close()
         self._renewing.enter_context(self.ranks.lease_renewed(self._lease / 5))
 
-    def quiesce(self, gpu_bytes: int) -> list[Finding]:
+    def quiesce(self, gpu_bytes: int, *, force: bool = False) -> list[Finding]:
         """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
         Ranks that stand at the end of a step then free their caches, and the findings say so.
 
@@ -223,12 +235,19 @@ class TreeCommunicators:
                 statuses = self.ranks.send("status")
             else:
                 raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
+        self.keeps = any("keep" in arguments for arguments in reply["values"])
+        if any(status["comms"] for status in statuses):
+            self.treatment = KEPT if self.keeps else RECREATED
+        found = [
+            *nccl_findings.check_kept(reply.get("not_kept", ())),
+            *([] if self.keeps else self._if_destroyed),
+        ]
+        if remaining_refusals(found, force=force):
+            raise PreflightRefusedError(found)
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
         self.marks["cut"] = time.monotonic()
-        self.keeps = any("keep" in arguments for arguments in reply["values"])
-        not_kept = nccl_findings.check_kept(reply.get("not_kept", ()))
-        return [*not_kept, *self._step_end.trim(self.ranks, self._limit)]
+        return [*found, *self._step_end.trim(self.ranks, self._limit)]
 
     def down(self, *, verify: bool = True, force: bool = False) -> None:
         """Destroy the communicators. Ranks that keep them only finish their GPU work.

@@ -51,12 +51,14 @@ class NcclTakeParticipant(GpuTakeParticipant):
         return trees.find(self._root)
 
     def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
-        return self._nccl.filter_findings(findings)
+        return self._nccl.filter_findings(findings, plan_only=self._request.plan_only)
 
     def _quiesce(self) -> None:
         self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
         self._nccl.seek_step_end(wanted=bool(self._record and wants_between_steps(self._record.labels)))
-        self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes)
+        self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes, force=self._request.force)
+        self._with_gpus.communicators = self._nccl.treatment
+        self.report.communicators = self._nccl.treatment
         # Also if a rank has failed to trim: some memory may have been freed.
         if any(one.code in (BETWEEN_STEPS, WITHIN_STEP) for one in self._cut_findings):
             self._with_gpus.bytes_with_cache = self._with_gpus.bytes_by_gpu  # still preflight's
@@ -97,6 +99,8 @@ class NcclTakeParticipant(GpuTakeParticipant):
         result = super()._pages()
         self.report.findings += self._cut_findings
         result["findings"] = [*result.get("findings", ()), *(one.to_json() for one in self._cut_findings)]
+        if self._nccl.treatment:
+            result["communicators"] = self._nccl.treatment
         return result
 
     def _conclude(self) -> None:

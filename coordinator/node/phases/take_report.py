@@ -61,6 +61,8 @@ class TreeTakeReport:
     """Seconds from the end of the pause to the commit."""
     durable_seconds: float = 0.0
     stopped_job: bool = False
+    communicators: str | None = None
+    """Whether NCCL's communicators were `kept` or `recreated`; None if the tree has none."""
 
     def compared(self) -> dict[str, dict[str, float | None]]:
         """Return the take's predicted and measured figures side by side. A prediction that is only an upper
@@ -104,4 +106,5 @@ class TreeTakeReport:
             "store_seconds": round(self.store_seconds, 3),
             "durable_seconds": round(self.durable_seconds, 3),
             "stopped_job": self.stopped_job,
+            "communicators": self.communicators,
         }

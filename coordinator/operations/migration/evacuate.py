@@ -201,4 +201,5 @@ def _restart(
         notes=[*taken.notes, *restored.notes],
         pause_seconds=round(time.monotonic() - begun, 3),
         snapshot=taken.snapshot,
+        communicators=taken.communicators,
     )

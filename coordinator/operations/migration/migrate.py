@@ -509,6 +509,8 @@ class _Migration:
         if len(resumed := done.results(last)) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
         report.trees = [self._tree_report(tree) for tree in self._to]
+        treatments = (cut.get("communicators") for cut in done.results(migration_messages.CUT).values())
+        report.communicators = next(filter(None, treatments), None)
         measured = done.results(migration_messages.PRE_COPY).values()
         report.gpu_pauses = [figures["gpu_pause"] for figures in measured if "gpu_pause" in figures]
 

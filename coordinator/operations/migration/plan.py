@@ -96,6 +96,8 @@ class MigrationReport:
     """The error that ended each earlier, failed attempt at this migration."""
     gpu_pauses: list[GpuPauseFigures] = field(default_factory=list)
     """With GPUs, what each source predicts."""
+    communicators: str | None = None
+    """Whether NCCL's communicators were `kept` or `recreated`; None if no node has said so."""
 
     @property
     def predicted_parts(self) -> dict[str, float]:
@@ -149,6 +151,7 @@ class MigrationReport:
             "predicted_parts_seconds": self.predicted_parts,
             "unchecked": self.unchecked,
             "pause_seconds": self.pause_seconds,
+            "communicators": self.communicators,
             **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
             "phase_seconds": dict(self.phase_seconds),
             "findings": [finding.to_json() for finding in self.findings],

@@ -61,6 +61,8 @@ class SourceDumpResult(DumpResult):
 class CutResult(TypedDict):
     ranks: NotRequired[int]
     """How many processes of the tree have NCCL communicators."""
+    communicators: NotRequired[str | None]
+    """Whether those are `kept` or `recreated`."""
 
 
 class PauseResult(TypedDict):

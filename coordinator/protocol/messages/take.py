@@ -53,6 +53,7 @@ class TreeReportJson(TypedDict):
     store_seconds: float
     durable_seconds: float
     stopped_job: bool
+    communicators: NotRequired[str | None]
 
 
 class PreflightResult(TypedDict):
@@ -155,6 +156,8 @@ class StoredPages(PacksChecked):
     stats: WriteStatsJson
     extra_memory_bytes: int
     seconds: float
+    communicators: NotRequired[str]
+    """Whether the tree's NCCL communicators were `kept` or `recreated`; missing if it has none."""
 
 
 class PagesResult(StoredPages):

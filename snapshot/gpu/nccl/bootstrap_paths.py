@@ -110,9 +110,15 @@ def _bootstrap_address(status: NcclStatus) -> str:
     return next((a for a, _ in found.most_common() if not ip_address(a).is_unspecified), "")
 
 
+def nic_filter(status: NcclStatus) -> str:
+    """Return the NICs that a rank may use, in the syntax of NCCL_SOCKET_IFNAME."""
+    settings = settings_of(status)
+    return settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _DEFAULT_NIC_FILTER
+
+
 def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> BootstrapGroup:
-    settings, token, listeners = settings_of(statuses[0]), secrets.token_hex(8), {}
-    allowed = settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _DEFAULT_NIC_FILTER
+    token, listeners = secrets.token_hex(8), {}
+    allowed = nic_filter(statuses[0])
     with netns.network_of(statuses[0]["pid"]):
         wanted = {"": address}
         for nic, addresses in netns.addresses().items():

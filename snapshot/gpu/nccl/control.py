@@ -21,6 +21,9 @@ NcclStatus = dict[str, Any]
 
 GRAPHS = "NCCL calls in a CUDA graph"
 """One of the refusals in a rank's status. These words are part of the control socket's protocol."""
+KEPT = "kept"
+RECREATED = "recreated"
+"""What a take does with the communicators, in reports and in a tree's metadata."""
 
 _KIND = "nccl"
 _ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")

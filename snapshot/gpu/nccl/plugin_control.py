@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from cw_snapshot._system.libc import setns
 from cw_snapshot.errors import CwError
@@ -146,6 +146,27 @@ def rdma_rails(pid: int) -> tuple[list[str], str] | None:
         return [str(rail["nic"]) for rail in answer["nics"]], str(answer["hca"]).replace("\0", "")
     except (KeyError, TypeError):
         raise PluginSilentError(pid=pid, why="the plugin's answer does not list its rails (NICs)") from None
+
+
+class PluginInterface(NamedTuple):
+    name: str
+    ipv6: bool
+    alive: bool
+
+
+def interfaces(pid: int) -> list[PluginInterface]:
+    """Return the network interfaces of our net plugin in a process; none if it does not use the plugin.
+
+    :raises PluginSilentError: the plugin does not answer.
+    """
+    answer = request(pid, "stats") or {"nics": []}
+    try:
+        return [
+            PluginInterface(str(nic["nic"]).replace("\0", ""), ":" in nic["address"], bool(nic["carrier"]))
+            for nic in answer.get("control_nics", answer["nics"])
+        ]
+    except (KeyError, TypeError):
+        raise PluginSilentError(pid=pid, why="the plugin's answer does not list its NICs") from None
 
 
 def _exchange(

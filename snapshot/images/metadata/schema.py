@@ -182,6 +182,11 @@ _TREE: Shape = {
                 "bytes": _number,
             }
         ],
+        "kept?": {
+            "links": {"*": _text},
+            "nics": [{"choice": _text, "ipv6": _flag, "names": [_text], "alive": _id}],
+            "rdma_ports": _id,
+        },
     },
     "kernel_files?": [
         {
@@ -208,6 +213,7 @@ _TREE: Shape = {
             }
         ],
     },
+    "communicators?": _text,
     "job_gpus?": [_text],
     "rdma_devices?": [_text],
     "rdma_rails?": [{"hca": _text, "ports": _id, "active": _id, "links": [_text]}],

@@ -10,7 +10,7 @@ from contextlib import suppress
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, can_keep, refusals_of
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -23,6 +23,8 @@ _JUDGED_BY_STATUS = {"nccl-environment"}
 """The codes of findings about the environment that a process started with. For a rank we know better: its
 status has the variables as NCCL has read them.
 """
+_ONLY_IF_DESTROYED = {"nccl-connect", "nccl-plugin"}
+"""The codes of findings that don't concern a take which keeps the communicators."""
 _CONNECTIONS = "too-many-connections"
 _RDMA = "uverbs"
 _IB_THREAD = "NCCL IbAsync"
@@ -73,6 +75,28 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     refused = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
     reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
     return [*refused, *beside, *reported, *(one for one in findings if not goes(one))]
+
+
+def split_for_keeping(
+    findings: Sequence[Finding], statuses: Sequence[NcclStatus]
+) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings that hold in any case, and those that hold only if another tree's obstacle has this
+    tree destroy its communicators after all.
+    """
+    deferred = _ONLY_IF_DESTROYED if statuses and all(map(can_keep, statuses)) else set()
+    return (
+        [one for one in findings if one.code not in deferred],
+        [one for one in findings if one.code in deferred],
+    )
+
+
+def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
+    """Yield a plan's warning about a tree's obstacles to keeping. With graphs, a refusal names them."""
+    first_with: dict[str, int] = {}
+    for status in statuses:
+        if "keep" in status and not can_keep(status) and not refusals_of(status):
+            first_with.setdefault(status["keep"]["obstacle"][:200], status["pid"])
+    return check_kept([f"pid {pid}: {obstacle}" for obstacle, pid in first_with.items()])
 
 
 def _feature_refusal(status: NcclStatus, feature: str) -> Finding:

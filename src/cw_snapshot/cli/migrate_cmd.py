@@ -167,6 +167,8 @@ def _print_report(report: MigrationReport) -> None:
                 f", {size_text(t['ahead_bytes'])} pre-copied, {size_text(t['changed_bytes'])} in the pause"
             )
         click.echo(line)
+    if report.communicators:
+        click.echo(printable(f"  NCCL's communicators: {report.communicators}"))
 
 
 def _note_remarks(report: MigrationReport) -> None:

@@ -40,6 +40,7 @@ class NcclJob:
         self._program = (real_nccl if self.real else fake_nccl).build(fakes)["job"]
         self.folder = engine.folder / "meeting"
         self.driver_faults = fakes / "driver-faults"
+        self._monkeypatch = monkeypatch
         self.run_options = ["--gpu"]
         self._old: dict[Path, int] = {}
         variables = {
@@ -81,9 +82,12 @@ class NcclJob:
             self.engine.environment["FAKE_NCCL_NET_STAYS"] = "1"
 
     def keep_communicators(self) -> None:
-        """Start the job with `--keep-communicators`, on a driver that is new enough for that."""
+        """Start the job with `--keep-communicators`, on a driver that is new enough for that. Call it before
+        a lab is made: a restore asks the agents' driver too.
+        """
         self.run_options.append("--keep-communicators")
         self.engine.environment["FAKE_CUDA_VERSION"] = "13030"
+        self._monkeypatch.setenv("FAKE_CUDA_VERSION", "13030")
 
     def hurry(self, seconds: int = 10) -> None:
         """For tests that wait until a limit or a lease runs out."""

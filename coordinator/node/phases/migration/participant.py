@@ -219,7 +219,7 @@ class MigrationParticipant(Participant):
         self._nccl.seek_step_end(wanted=wants_between_steps(labels))
         self._begin_pause()
         self._findings += self._nccl.quiesce(self._most_gpu_bytes)
-        return {"ranks": len(self._nccl.ranks.pids)}
+        return {"ranks": len(self._nccl.ranks.pids), "communicators": self._nccl.treatment}
 
     def _stop_renewing(self) -> None:
         """Call this before the threads of ranks are held or stopped."""

@@ -95,11 +95,14 @@ class SourceParticipant(MigrationParticipant):
 
     def _hold(self) -> None:
         self._stop_renewing()
+        self._gpus.communicators = self._nccl.treatment
         self._gpus.hold()
 
     def _plan(self) -> SourcePlanResult:
         found, gpus = self._tree.preflight(self._job), self._tree.gpus
-        self._findings += self._nccl.filter_findings(found) if gpus else found
+        self._findings += (
+            self._nccl.filter_findings(found, plan_only=self._request.plan_only) if gpus else found
+        )
         return {
             "gpu_processes": gpus.count_gpus(self._job).gpu_processes if gpus else 0,
             "gpu_bytes": gpus.gpu_bytes if gpus else 0,

@@ -38,7 +38,7 @@ class StayingParticipant(MigrationParticipant):
 
     def _plan(self) -> None:
         if self._request.gpu:
-            self._findings += self._nccl.filter_findings([])
+            self._findings += self._nccl.filter_findings([], plan_only=self._request.plan_only)
 
     def _stop(self) -> None:
         self._stop_renewing()

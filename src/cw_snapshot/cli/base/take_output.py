@@ -54,7 +54,7 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
     place = "pinned arenas" if facts.arena_gpus else "the host"
     yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to {place} and back"
     yield parts.gpu_fork, "page tables of the driver's copy of GPU memory"
-    yield parts.nccl, "to destroy and recreate NCCL's communicators, as in earlier takes"
+    yield parts.nccl, "to take NCCL down and up, as in earlier takes"
     yield parts.reserved, f"a scan of each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
 
 
@@ -203,6 +203,8 @@ def print_report(report: TakeReport) -> None:
         print_tree_report(replace(report.local, snapshot=report.snapshot))
     else:
         _print_cluster_report(report)
+    if report.communicators:
+        click.echo(printable(f"  NCCL's communicators: {report.communicators}"))
     if report.recoverable_seconds is not None:
         click.echo(f"  recoverable from the nodes' caches after {seconds_text(report.recoverable_seconds)}")
 
