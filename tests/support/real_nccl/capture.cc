@@ -120,7 +120,8 @@ namespace gpu {
 
 CUstream stream_of(CUstream handle) {
   thread_local char own;
-  return handle == CU_STREAM_PER_THREAD ? reinterpret_cast<CUstream>(&own) : handle == CU_STREAM_LEGACY ? nullptr : handle;
+  if (handle == CU_STREAM_PER_THREAD) return reinterpret_cast<CUstream>(&own);
+  return handle == CU_STREAM_LEGACY ? nullptr : handle;
 }
 
 Task task_of(std::function<void()> call) {
@@ -201,7 +202,8 @@ CUresult cuStreamEndCapture(CUstream handle, CUgraph* to) {
   if (!origin) return CUDA_ERROR_ILLEGAL_STATE;
   const std::shared_ptr capture = origin->capture;
   if (capture->origin != gpu::stream_of(handle)) return invalidate(*capture, CUDA_ERROR_STREAM_CAPTURE_UNMATCHED);
-  const bool is_foreign = capture->mode != CU_STREAM_CAPTURE_MODE_RELAXED && capture->thread != std::this_thread::get_id();
+  const bool is_foreign =
+      capture->mode != CU_STREAM_CAPTURE_MODE_RELAXED && capture->thread != std::this_thread::get_id();
   const CUresult result = is_foreign                 ? CUDA_ERROR_STREAM_CAPTURE_WRONG_THREAD
                           : origin->is_invalidated() ? CUDA_ERROR_STREAM_CAPTURE_INVALIDATED
                           : !is_joined(*origin)      ? CUDA_ERROR_STREAM_CAPTURE_UNJOINED

@@ -17,7 +17,8 @@ extern "C" {
 CUresult cuGraphAddDependencies(CUgraph graph, const CUgraphNode* from, const CUgraphNode* to, size_t count) {
   return cuGraphAddDependencies_v2(graph, from, to, nullptr, count);
 }
-CUresult cuGraphAddNode(CUgraphNode* to, CUgraph graph, const CUgraphNode* nodes, size_t count, CUgraphNodeParams* what) {
+CUresult cuGraphAddNode(CUgraphNode* to, CUgraph graph, const CUgraphNode* nodes, size_t count,
+                        CUgraphNodeParams* what) {
   return cuGraphAddNode_v2(to, graph, nodes, nullptr, count, what);
 }
 CUresult cuGraphExecUpdate(CUgraphExec executable, CUgraph graph, CUgraphNode* node, CUgraphExecUpdateResult* why) {
@@ -33,7 +34,9 @@ CUresult cuGraphInstantiate(CUgraphExec* to, CUgraph graph, CUgraphNode*, char*,
 CUresult cuGraphInstantiate_v2(CUgraphExec* to, CUgraph graph, CUgraphNode*, char*, size_t) {
   return cuGraphInstantiateWithFlags(to, graph, 0);
 }
-CUresult cuStreamBeginCapture(CUstream stream) { return cuStreamBeginCapture_v2(stream, CU_STREAM_CAPTURE_MODE_GLOBAL); }
+CUresult cuStreamBeginCapture(CUstream stream) {
+  return cuStreamBeginCapture_v2(stream, CU_STREAM_CAPTURE_MODE_GLOBAL);
+}
 CUresult cuStreamGetCaptureInfo(CUstream stream, CUstreamCaptureStatus* status, cuuint64_t* id) {
   return cuStreamGetCaptureInfo_v3(stream, status, id, nullptr, nullptr, nullptr, nullptr);
 }
@@ -50,7 +53,8 @@ CUresult cuStreamUpdateCaptureDependencies(CUstream stream, CUgraphNode* nodes, 
   CUresult name##_ptsz parameters { return name(__VA_ARGS__); }
 #define OWN(stream) (stream ? stream : CU_STREAM_PER_THREAD)
 
-TWIN(cuGraphInstantiateWithParams, (CUgraphExec * to, CUgraph graph, CUDA_GRAPH_INSTANTIATE_PARAMS* how), to, graph, how)
+TWIN(cuGraphInstantiateWithParams, (CUgraphExec * to, CUgraph graph, CUDA_GRAPH_INSTANTIATE_PARAMS* how), to, graph,
+     how)
 TWIN(cuGraphLaunch, (CUgraphExec executable, CUstream stream), executable, OWN(stream))
 TWIN(cuStreamBeginCapture, (CUstream stream), OWN(stream))
 TWIN(cuStreamBeginCapture_v2, (CUstream stream, CUstreamCaptureMode mode), OWN(stream), mode)

@@ -100,7 +100,8 @@ CUgraphExecUpdateResult compare_graphs(const CUgraph_st& old, const CUgraph_st& 
                     [&](CUgraphNode x, CUgraphNode y) { return place_in(old, x) == place_in(next, y); }))
       return CU_GRAPH_EXEC_UPDATE_ERROR_TOPOLOGY_CHANGED;
     if (a->action.type != b->action.type) return CU_GRAPH_EXEC_UPDATE_ERROR_NODE_TYPE_CHANGED;
-    if (const auto result = a->child ? compare_graphs(*a->child, *b->child) : CU_GRAPH_EXEC_UPDATE_SUCCESS) return result;
+    if (const auto result = a->child ? compare_graphs(*a->child, *b->child) : CU_GRAPH_EXEC_UPDATE_SUCCESS)
+      return result;
   }
   return CU_GRAPH_EXEC_UPDATE_SUCCESS;
 }

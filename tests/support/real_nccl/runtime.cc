@@ -227,7 +227,9 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
   delete event;
   return entered();
 }
-cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) { return cudaEventRecordWithFlags(event, stream, 0); }
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  return cudaEventRecordWithFlags(event, stream, 0);
+}
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned flags) {
   return cudaError_t(cuEventRecordWithFlags(event, stream, flags));
 }

@@ -58,15 +58,16 @@ FORWARD(cudaGraphAddEventRecordNode, cuGraphAddEventRecordNode, 11010,
         (void* to, CUgraph graph, void* nodes, size_t count, CUevent event), to, graph, nodes, count, event)
 
 FORWARD(cudaUserObjectCreate, cuUserObjectCreate, 11030,
-        (void* to, void* argument, CUhostFn destroy, unsigned count, unsigned flags), to, argument, destroy, count, flags)
+        (void* to, void* argument, CUhostFn destroy, unsigned count, unsigned flags), to, argument, destroy, count,
+        flags)
 FORWARD(cudaUserObjectRelease, cuUserObjectRelease, 11030, (CUuserObject object, unsigned count), object, count)
 FORWARD(cudaGraphRetainUserObject, cuGraphRetainUserObject, 11030,
         (CUgraph graph, CUuserObject object, unsigned count, unsigned flags), graph, object, count, flags)
 
 FORWARD(cudaGraphInstantiate, cuGraphInstantiateWithFlags, 11040, (void* to, CUgraph graph, uint64_t flags), to, graph,
         flags)
-FORWARD(cudaGraphInstantiateWithFlags, cuGraphInstantiateWithFlags, 11040, (void* to, CUgraph graph, uint64_t flags), to,
-        graph, flags)
+FORWARD(cudaGraphInstantiateWithFlags, cuGraphInstantiateWithFlags, 11040, (void* to, CUgraph graph, uint64_t flags),
+        to, graph, flags)
 FORWARD(cudaGraphExecUpdate, cuGraphExecUpdate, 12000, (CUgraphExec executable, CUgraph graph, void* info), executable,
         graph, info)
 FORWARD(cudaGraphExecDestroy, cuGraphExecDestroy, 10000, (CUgraphExec executable), executable)
@@ -78,8 +79,8 @@ FORWARD(cudaStreamGetCaptureInfo_v2, cuStreamGetCaptureInfo, 11030,
         (CUstream stream, int* status, void* id, CUgraph* graph, void* nodes, size_t* count), stream, status, id, graph,
         nodes, count)
 FORWARD(cudaStreamGetCaptureInfo_v3, cuStreamGetCaptureInfo, 12030,
-        (CUstream stream, int* status, void* id, CUgraph* graph, void* nodes, void* edges, size_t* count), stream, status,
-        id, graph, nodes, edges, count)
+        (CUstream stream, int* status, void* id, CUgraph* graph, void* nodes, void* edges, size_t* count), stream,
+        status, id, graph, nodes, edges, count)
 FORWARD(cudaStreamUpdateCaptureDependencies, cuStreamUpdateCaptureDependencies, 11030,
         (CUstream stream, void* nodes, size_t count, unsigned flags), stream, nodes, count, flags)
 FORWARD(cudaStreamUpdateCaptureDependencies_v2, cuStreamUpdateCaptureDependencies, 12030,
