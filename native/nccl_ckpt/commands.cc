@@ -6,6 +6,7 @@
 #include <stdexcept>
 
 #include "addresses.h"
+#include "graphs/graphs.h"
 #include "keep/keep.h"
 #include "keep/moves.h"
 #include "network/choice.h"
@@ -70,7 +71,9 @@ void target(Process& self, Text words) {
     }
     raised[key] = std::max(raised[key], number(value));
   }
-  if (self.state == State::frozen) self.targets = raised;
+  if (self.state != State::frozen) return;
+  self.targets = raised;
+  graphs::admit_held_captures(self);
   self.changed.notify_all();
 }
 

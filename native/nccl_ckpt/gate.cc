@@ -13,7 +13,8 @@ thread_local struct {
 bool may_begin(const Process& self, Call::Kind kind) {
   if (self.state != State::frozen) return self.state == State::running || self.loss_reported;
   // The second comparison is between our own ranks, of which the coordinator sees only the foremost.
-  return kind == Call::uncounted || self.behind(self.targets) || self.behind(self.counts());
+  if (kind == Call::uncounted || self.behind(self.targets) || self.behind(self.counts())) return true;
+  return graphs::this_thread_captures();  // held here, it could never end its capture
 }
 
 bool rejected(Result result) { return result == kInvalidArgument || result == kInvalidUsage; }
@@ -44,6 +45,8 @@ void end_group(bool launched) {
 
 }  // namespace
 
+bool may_pass(const Process& self, Call::Kind kind) { return thread.in_unit || may_begin(self, kind); }
+
 void Access::look_up(Handle ours) {
   // NCCL hands out a non-blocking split only when it is complete. We did so at once, so we wait here.
   while ((comm = self.find(ours)) && !comm->ready && !comm->making && comm->poll() == kInProgress &&
@@ -70,7 +73,8 @@ Call::~Call() {
   if (thread.in_unit && !thread.groups) close_unit(self, !rejected(result));
 }
 
-void Call::count(uint64_t& counter) {
+void Call::count(uint64_t& of_rank) {
+  uint64_t& counter = capture ? graphs::captured_counter(*capture, *comm, of_rank) : of_rank;
   ++counter;
   self.effects.push_back({&thread, comm, Effect::counted, &counter});
   if (self.state == State::frozen) self.changed.notify_all();

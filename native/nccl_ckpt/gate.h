@@ -2,6 +2,7 @@
 // Both hold the mutex, except in `run`.
 #pragma once
 
+#include "graphs/graphs.h"
 #include "process.h"
 
 namespace cwsnap {
@@ -41,7 +42,13 @@ class Call : public Access {
   void count(uint64_t& counter);
   void makes(CommRank*);
   void destroys();
+
+  // Set for a call that is captured. `count` then adds it to the graph, and each launch counts it.
+  const graphs::StreamCapture* capture = nullptr;
 };
+
+// Whether this thread may make such a call now. Needs the mutex.
+bool may_pass(const Process&, Call::Kind);
 
 // A local call. It does not delay a take, and only keeps `real` from being destroyed.
 class LocalCall : public Access {

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "graphs/graphs.h"
+
 namespace cwsnap {
 namespace {
 
@@ -31,6 +33,7 @@ Process& process() {
 void forget_process() {
   instance = nullptr;
   inherited = handles;
+  graphs::forget();
 }
 
 bool is_ours(Handle handle) {
@@ -138,11 +141,12 @@ bool Process::busy() {
   if (units) return true;
   bool pending = false;
   for (CommRank* comm : living) pending |= comm->poll() == kInProgress;
-  return pending || behind(counts());
+  return pending || behind(counts()) || graphs::has_open_capture();
 }
 
 std::set<std::string> Process::all_refusals() {
   auto found = refusals;
+  graphs::add_refusals(found);
   if (overdue && !*overdue) found.insert("a communicator that could not be destroyed");
   if (held_calls) found.insert("a communicator that has failed");
   for (CommRank* comm : living) {

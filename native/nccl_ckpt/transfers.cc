@@ -8,10 +8,10 @@ namespace {
 template <typename Prepare, typename Function>
 Result launch(Handle& handle, Stream stream, Prepare prepare, Function function) {
   const bool captured = cuda::capturing(stream);
+  const auto capture = captured ? graphs::capture_of(stream) : graphs::StreamCapture();
   Call call(handle, captured ? Call::uncounted : Call::counted);
   if (call.result) return call.result;
-  // The graph points into the communicator, and we see neither its launches nor its end.
-  if (captured) call.comm->refusals[kInGraph] = 1;
+  if (captured) call.capture = &capture;
   handle = call.real;
   prepare(call);
   return call.result = call.run(function);

@@ -16,7 +16,6 @@ long hollow_devices; /* a digit for each communicator ever made */
 int cuCtxGetCurrent(long *out) { return *out = context, 0; }
 int cuCtxSetCurrent(long next) { return context = next, 0; }
 int cuDevicePrimaryCtxRetain(long *out, int device) { return *out = device + 1, 0; }
-int cuStreamIsCapturing(void *stream, int *status) { return *status = 0; }
 
 static int check(struct comm *comm) { return comm->magic == MAGIC ? 0 : 4; }
 
@@ -81,7 +80,8 @@ CONFIGURED(AlltoAll, 0, 0)
 CONFIGURED(Broadcast, 0, root, int root)
 CONFIGURED(Gather, 0, root, int root)
 CONFIGURED(Scatter, 0, root, int root)
-int ncclRedOpCreatePreMulSum(int *op) { return *op = 77, 0; }
+int hollow_op_error;
+int ncclRedOpCreatePreMulSum(int *op) { return *op = 77, hollow_op_error; }
 
 int ncclFromTheFuture(struct comm *comm) { return check(comm); }
 int ncclGetUniqueId(unique_id *id) { return 0; }

@@ -125,7 +125,11 @@ def test_an_init_passes_when_frozen_and_prevents_the_cut(pair: list[Rank], confi
         ("call('DevCommCreate', a, None, None)", "ncclDevCommCreate", "'DevCommDestroy', a, None"),
         ("call('CommSuspend', a, 1)", "ncclCommSuspend", "'CommResume', a"),
         ("call('CommRevoke', a, 0)", "ncclCommRevoke", "'CommAbort', a"),
-        ("reduce(a, stream=0xCA97)", "NCCL calls in a CUDA graph", "'CommDestroy', a"),
+        (
+            "reduce(a, stream=0xCA97)",
+            "NCCL calls in a CUDA graph whose capture or instantiation was not seen",
+            "'CommDestroy', a",
+        ),
         ("os.putenv('NCCL_COMM_ID', '127.0.0.1:1'); b = init(new_id()); 0", "NCCL_COMM_ID", "'CommAbort', b"),
     ],
 )

@@ -58,4 +58,5 @@ def test_a_job_that_links_an_unknown_function_runs_but_is_refused(
 
 
 def test_the_benchmark_runs(tmp_path: Path) -> None:
-    assert all(bare > 0 and ours > 0 for bare, ours in nccl_call.measure(tmp_path, calls=1000).values())
+    times = nccl_call.measure(nccl_call.build_caller(tmp_path), INSTALLED, calls=1000)
+    assert len(times) == 6 and min(times.values()) > 0

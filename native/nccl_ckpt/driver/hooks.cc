@@ -6,6 +6,8 @@
 #include <utility>
 
 #include "../abi.h"
+#include "../graphs/graphs.h"
+#include "../graphs/watched.h"
 #include "../loaded_code.h"
 #include "lookup.h"
 #include "shared_objects.h"
@@ -67,6 +69,21 @@ class Wrappers<watch> {
   }
 };
 
+// The watched functions whose second variant has other arguments, and the version of CUDA that brought it.
+constexpr std::pair<std::string_view, int> kSecondVariants[] = {
+    {"cuGetProcAddress_v2", 12000},
+    {"cuGraphAddNode_v2", 12030},
+    {"cuGraphExecUpdate_v2", 12000},
+    {"cuStreamBeginCapture_v2", 10010},
+};
+
+// Returns the name of a variant with the arguments that a caller of this version passes.
+const char* variant_for(const char* name, int version) {
+  for (const auto& [variant, since] : kSecondVariants)
+    if (version >= since && variant.substr(0, variant.find('_')) == name) return variant.data();
+  return name;
+}
+
 // cuGetProcAddress takes names without a suffix, and chooses the variant by the caller's version of CUDA.
 template <typename Find>
 CuResult find_and_wrap(const char* name, void** found, int version, Find find) {
@@ -79,10 +96,7 @@ CuResult find_and_wrap(const char* name, void** found, int version, Find find) {
       return 0;
     }
   }
-  // The only watched function whose variants have different arguments.
-  constexpr int kHasStatusSince = 12000;
-  const bool has_status = std::string_view(name) == "cuGetProcAddress" && version >= kHasStatusSince;
-  *found = replace(has_status ? "cuGetProcAddress_v2" : name, *found);
+  *found = replace(variant_for(name, version), *found);
   return 0;
 }
 
@@ -141,7 +155,7 @@ struct WatchedFunction {
 };
 
 #define CW_LIST_ENTRY(name, watch, parameters, arguments) {#name, Wrappers<watch>::around},
-constexpr WatchedFunction kWatched[] = {CW_WATCHED_FUNCTIONS(CW_LIST_ENTRY)};
+constexpr WatchedFunction kWatched[] = {CW_WATCHED_FUNCTIONS(CW_LIST_ENTRY) CW_GRAPH_FUNCTIONS(CW_LIST_ENTRY)};
 
 const WatchedFunction* watched_function(std::string_view name) {
   for (const auto& watched : kWatched)
@@ -175,6 +189,7 @@ __attribute__((constructor)) void check_the_program() { check_linked_functions()
     return call ? call arguments : kNotFound;                                   \
   }
 CW_WATCHED_FUNCTIONS(CW_DEFINE_EXPORT)
+CW_GRAPH_FUNCTIONS(CW_DEFINE_EXPORT)
 
 void* library() {
   static std::atomic<void*> found;
@@ -202,6 +217,7 @@ bool is_unknown_variant(const char* name) {
 }
 
 void refuse_unknown_variant(const char* name) {
+  if (graphs::is_graph_function(name)) return graphs::note_unknown_variant(name);
   new Counted(Kind::unknown_function, name, false);  // for good: we don't see the end of what it makes
 }
 
