@@ -82,7 +82,7 @@ void Comm::lost(Lane& lane, Loss loss) {
   Path& path = paths_[lane.number];
   const bool was_open = std::exchange(path.worked, false);
   if (was_open) {
-    path.failures += loss != Loss::Disabled;
+    path.failures += loss != Loss::Disabled && !peer_rests_;
     path.last_event = name(loss);
     path.last_event_at = now_ms();
     info("lane " + std::to_string(lane.number) + " to the peer of " + std::to_string(id) + ": " + name(loss));
@@ -90,7 +90,8 @@ void Comm::lost(Lane& lane, Loss loss) {
   }
   if (loss == Loss::Refused && !any_open()) {
     const int64_t before = std::exchange(refused_at_, now_ms());
-    refused_for_ += std::min(refused_at_ - before, kRefusal);
+    // A peer's new host refuses until the restore is done. That must not count once the peer greets.
+    if (!peer_rests_) refused_for_ += std::min(refused_at_ - before, kRefusal);
   }
   on_lost(lane);
 }

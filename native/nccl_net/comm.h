@@ -79,7 +79,9 @@ class Comm : public LaneUser {
   void drain() { flow_ = Flow::Draining; }  // start nothing new
   virtual bool drained() const { return true; }
   void rest();  // close every connection, make none
-  void wake();
+  virtual void wake();
+  // The peer has quiesced, or may have, and no lane has opened since.
+  bool awaits_peer() const { return peer_rests_ && !any_open(); }
   // Addresses of the peer have changed, as after its restore on another host.
   void remap(const std::vector<AddressChange>& moves);
   void bye();                      // tell the peer that this communicator is closed, and close its lanes

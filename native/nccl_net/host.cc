@@ -152,6 +152,7 @@ bool Host::tick(int64_t missed) {
 
 void Host::quiesce(int64_t patience_ms) {
   if (flow_ != Flow::On) return;
+  if (rdma) rdma->registry.each_dmabuf(&rdma::Dmabuf::rehearse);
   flow_ = Flow::Draining;
   rest_at_ = now_ms() + patience_ms;
   for (Comm* comm : comms_) comm->drain();
@@ -164,6 +165,7 @@ void Host::resume(const std::string& interfaces) {
     if (!interfaces.empty()) changed.interfaces = interfaces;
     std::vector<Nic> found = find_nics(changed);
     if (interfaces.empty() && found.size() < nics.size()) found = with_dead(found, nics);
+    if (interfaces.empty()) found = without_newcomers(found, nics);
     if (found.size() != nics.size())
       throw std::runtime_error("this process had " + std::to_string(nics.size()) + " NICs and finds " +
                                std::to_string(found.size()));

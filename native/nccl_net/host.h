@@ -42,7 +42,8 @@ struct Host {
   // Called at the start, when the kernel announces a change, and where we may have come to another node.
   void read_marks();
   std::string describe() const;                // JSON
-  // Start nothing new. Close every connection once in-flight data has arrived, or after `patience_ms`.
+  // Start nothing new. Close every connection once in-flight data has arrived, or after `patience_ms`. Throws
+  // std::runtime_error, and changes nothing, if `resume` would fail to export a dma-buf.
   void quiesce(int64_t patience_ms);
   bool at_rest() const { return flow_ == Flow::Resting; }
   bool at_work() const { return flow_ == Flow::On; }

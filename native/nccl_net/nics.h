@@ -4,6 +4,7 @@
 #include <netinet/in.h>
 #include <sys/socket.h>
 
+#include <algorithm>
 #include <array>
 #include <functional>
 #include <set>
@@ -42,6 +43,16 @@ struct Nic {
 
 // The NICs that `settings` select, sorted by name. Throws std::runtime_error.
 std::vector<Nic> find_nics(const Settings& settings);
+
+// A NIC or RDMA port that has appeared on the same host has no place in the connections, and must not fail `resume`.
+template <typename Device>
+std::vector<Device> without_newcomers(const std::vector<Device>& found, const std::vector<Device>& before) {
+  std::vector<Device> known;
+  for (const Device& one : found)
+    if (std::any_of(before.begin(), before.end(), [&](const Device& old) { return old.name == one.name; }))
+      known.push_back(one);
+  return known.size() == before.size() ? known : found;
+}
 
 // The NICs and rails that `cw-snapshot network disable` has marked in this network namespace.
 std::set<std::string> disabled_names();

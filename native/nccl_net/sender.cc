@@ -42,11 +42,19 @@ void Sender::dial(size_t number) {
     return postpone(traffic);
   }
   traffic.patience = std::min(kFirstPatience << std::min(traffic.failures, 4), kMostPatience);
+  // A quiesced peer drops our SYN, and the job stands until we dial again. That adds at most an eighth to the wait.
+  if (awaits_peer() && woke_at_) traffic.patience = std::clamp((now - woke_at_) / 8, kLeastPause, kMostPatience);
   traffic.window = host.settings.chunk;
   traffic.least_took = 0;
   ++lane.generation;
   lane.dial(host.nics[nic], nic, remote_.addresses[number % remote_.addresses.size()], remote_.port);
   if (!lane.alive()) postpone(traffic);
+}
+
+void Sender::wake() {
+  Comm::wake();
+  woke_at_ = now_ms();
+  for (Traffic& traffic : traffic_) traffic.dial_at = traffic.failures = 0;
 }
 
 void Sender::postpone(Traffic& traffic) {

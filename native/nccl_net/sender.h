@@ -24,6 +24,7 @@ class Sender : public Comm {
 
   bool quiet() const override { return messages_.empty(); }
   bool drained() const override;
+  void wake() override;
   const char* role() const override { return "send"; }
 
   uint8_t* place(Lane&, const Frame&, size_t) override { return nullptr; }
@@ -89,6 +90,7 @@ class Sender : public Comm {
   int turn_ = kNoTurns;  // chunks that the lane whose turn it is may still take
   size_t first_ = 0, taken_ = 0;
   int64_t gone_at_ = 0;  // when a lane learned that the listener is gone
+  int64_t woke_at_ = 0;  // 0 before the first quiesce
 };
 
 }  // namespace cwsnap

@@ -8,6 +8,7 @@
 #include "../abi.h"
 #include "../graphs/graphs.h"
 #include "../graphs/watched.h"
+#include "../keep/dmabufs.h"
 #include "../loaded_code.h"
 #include "lookup.h"
 #include "shared_objects.h"
@@ -122,6 +123,8 @@ CuResult get_address_and_status(Driver<const char*, void**, int, uint64_t, int*>
     (a, b, c, d, e))                                                                                      \
   X(cuMemImportFromShareableHandle, import_memory, (MemoryHandle * a, void* b, int c), (a, b, c))         \
   X(cuMemExportToShareableHandle, export_memory, (void* a, MemoryHandle b, int c, Flags d), (a, b, c, d)) \
+  X(cuMemGetHandleForAddressRange, export_range, (void* a, Address b, size_t c, int d, Flags e),          \
+    (a, b, c, d, e))                                                                                      \
   X(cuMulticastCreate, create_multicast, (MemoryHandle * a, const void* b), (a, b))                       \
   X(cuMemRetainAllocationHandle, retain_handle, (MemoryHandle * a, void* b), (a, b))                      \
   X(cuMemRelease, release_handle, (MemoryHandle a), (a))                                                  \

@@ -3,6 +3,7 @@
 #include <mutex>
 #include <vector>
 
+#include "../../nccl_net/rdma/dmabuf.h"
 #include "../driver/lookup.h"
 #include "../loaded_code.h"
 
@@ -54,18 +55,31 @@ LoadedPlugins loaded_plugins() {
   return last;
 }
 
+// Null unless NCCL has loaded our plugin. The plugin is never unloaded.
+void* function_of_ours(const char* name) {
+  const std::string path = loaded_plugins().ours;
+  void* library = path.empty() ? nullptr : loaded(path.c_str());
+  if (!library) return nullptr;
+  void* function = real_dlsym(library, name);
+  dlclose(library);
+  return function;
+}
+
 }  // namespace
 
 std::string command(const std::string& line) {
-  const std::string path = loaded_plugins().ours;
-  void* library = path.empty() ? nullptr : loaded(path.c_str());
-  if (!library) return "";
+  const auto carry_out = reinterpret_cast<Command>(function_of_ours("cw_net_command"));
   char why[512] = "";
-  const int failed = reinterpret_cast<Command>(real_dlsym(library, "cw_net_command"))(line.c_str(), why, sizeof why);
-  dlclose(library);
+  const bool failed = carry_out && carry_out(line.c_str(), why, sizeof why);
   return failed ? "the net plugin refused " + line.substr(0, line.find(' ')) + ": " + why : "";
 }
 
-std::string other_plugin() { return loaded_plugins().other; }
+std::string obstacle() {
+  if (const std::string other = loaded_plugins().other; !other.empty())
+    return "it has loaded the net plugin " + other + ", whose connections can't be reopened";
+  const auto ask = reinterpret_cast<decltype(&cw_net_obstacle)>(function_of_ours("cw_net_obstacle"));
+  const char* why = ask ? ask() : nullptr;
+  return why ? why : "";
+}
 
 }  // namespace cwsnap::keep::net_plugin

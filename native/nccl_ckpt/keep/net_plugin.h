@@ -8,7 +8,7 @@ namespace cwsnap::keep::net_plugin {
 // Carries out a line of the plugin's control socket, if NCCL has loaded the plugin. Returns why it failed, or nothing.
 std::string command(const std::string& line);
 
-// The path of a loaded net plugin that takes no such commands, or nothing.
-std::string other_plugin();
+// Why a loaded net plugin could not close and reopen its connections, or nothing.
+std::string obstacle();
 
 }  // namespace cwsnap::keep::net_plugin

@@ -58,8 +58,7 @@ std::string obstacle() {
   if (!is_zero("NCCL_GRAPH_REGISTER"))
     return "NCCL_GRAPH_REGISTER is not 0, and buffers that graphs register can't be kept";
   if (verbs::in_use()) return "it uses NCCL's own InfiniBand transport, whose connections can't be reopened";
-  if (const std::string other = net_plugin::other_plugin(); !other.empty())
-    return "it has loaded the net plugin " + other + ", whose connections can't be reopened";
+  if (const std::string why = net_plugin::obstacle(); !why.empty()) return why;
   return imports::obstacle();
 }
 

@@ -9,6 +9,7 @@
 #include <cstring>
 #include <vector>
 
+#include "../keep/keep.h"
 #include "../verbs_calls.h"
 #include "variables.h"
 
@@ -64,9 +65,12 @@ Plan plan_for(int release) {
   if (release < kNamesNetworks) return {Way::none, "this NCCL is older than 2.18"};
   std::string obstacle = verbs::obstacle(verbs::NetPlugin::ignored);
   if (obstacle.empty() && release >= kFirstUntested) obstacle = "our verbs library is tested up to NCCL 2.32";
-  if (obstacle.empty()) return {Way::verbs, ""};
   const char* references = getenv("NCCL_NET_PLUGIN_REF_COUNT");
-  if (!references || strtol(references, nullptr, 0) <= 0)
+  const bool plugin_stays = references && strtol(references, nullptr, 0) > 0;
+  if (obstacle.empty() && keep::wanted() && plugin_stays)
+    obstacle = "--keep-communicators needs connections that can be reopened";
+  if (obstacle.empty()) return {Way::verbs, ""};
+  if (!plugin_stays)
     return {Way::none, "without NCCL_NET_PLUGIN_REF_COUNT=1, NCCL may forget our net plugin in a take"};
   return {Way::plugin, obstacle};
 }

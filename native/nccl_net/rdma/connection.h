@@ -32,6 +32,7 @@ class Connection : public Offload {
   bool tick(int64_t now, int64_t missed);
   // The rail is about to be closed: destroy all that is on it.
   virtual void leave(const Rail& rail);
+  RailSet usable_rails() const { return rails_ & ~refused_; }
 
   void control_arrived(const uint8_t* bytes, size_t size) override;
   void control_failed(int result) override;

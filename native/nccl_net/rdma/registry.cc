@@ -1,6 +1,5 @@
 #include "registry.h"
 
-#include <fcntl.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -12,7 +11,7 @@
 
 namespace cwsnap::rdma {
 
-bool Registry::enter(Memory& memory, const Rail& rail, int dmabuf) const {
+bool Registry::enter(Memory& memory, const Rail& rail) const {
   const auto& ibv = verbs::library();
   const bool relaxed = options_.relaxed_ordering && ibv.reg_mr_iova2 && memory.kind != Memory::kOrdered;
   const unsigned access =
@@ -20,8 +19,8 @@ bool Registry::enter(Memory& memory, const Rail& rail, int dmabuf) const {
   void* data = reinterpret_cast<void*>(memory.address);
   verbs::Region*& region = memory.on[rail.number];
   if (region) return true;
-  if (dmabuf >= 0)
-    region = ibv.reg_dmabuf_mr(rail.pd, memory.offset, memory.size, memory.address, dmabuf, access);
+  if (memory.dmabuf)
+    region = ibv.reg_dmabuf_mr(rail.pd, memory.offset, memory.size, memory.address, memory.dmabuf->fd(), access);
   else if (relaxed)
     region = ibv.reg_mr_iova2(rail.pd, data, memory.size, memory.address, access);
   else
@@ -37,21 +36,20 @@ Memory* Registry::add(void* data, size_t size, Memory::Kind kind, int dmabuf, ui
   const std::lock_guard lock(mutex_);
   auto memory = std::find_if(all_.begin(), all_.end(), [&](const Memory& one) {
     return one.address <= begin && end <= one.address + one.size && one.kind == kind &&
-           (one.dmabuf < 0) == (dmabuf < 0);
+           !one.dmabuf == (dmabuf < 0);
   });
   if (memory == all_.end()) {
-    const int copy = dmabuf < 0 ? -1 : fcntl(dmabuf, F_DUPFD_CLOEXEC, 0);
-    if (dmabuf >= 0 && copy < 0) {
+    auto copy = dmabuf < 0 ? nullptr : std::make_unique<Dmabuf>(dmabuf, reinterpret_cast<uintptr_t>(data) - offset);
+    if (copy && copy->fd() < 0) {
       warn(std::string("can't keep a dmabuf's descriptor: ") + std::strerror(errno));
       return nullptr;
     }
-    Loop::close_in_children(copy, true);
-    memory = all_.insert(all_.end(), {begin, end - begin, kind, copy, offset & -page});
+    memory = all_.insert(all_.end(), {begin, end - begin, kind, std::move(copy), offset & -page});
   }
   ++memory->users;
   for (const auto& rail : rails_) {
     if (!(rails & only(rail->number))) continue;
-    const bool entered = rail->pd && enter(*memory, *rail, memory->dmabuf);
+    const bool entered = rail->pd && enter(*memory, *rail);
     const int error = errno;
     if (entered || !rail->pd || !rail->answers()) {  // a device that has failed gets it when it is opened anew
       memory->wanted |= only(rail->number);
@@ -67,17 +65,17 @@ void Registry::remove(Memory* memory) {
   if (!memory || --memory->users) return;
   for (verbs::Region* region : memory->on)
     if (region) verbs::library().dereg_mr(region);
-  Loop::close_in_children(memory->dmabuf, false);
-  if (memory->dmabuf >= 0) ::close(memory->dmabuf);
   all_.remove_if([&](const Memory& one) { return &one == memory; });
 }
 
-bool Registry::open(Rail& rail) {
+bool Registry::open(Rail& rail, std::string* refusal) {
   const std::lock_guard lock(mutex_);
   if (!rail.open()) return false;
   for (Memory& memory : all_) {
-    if (!(memory.wanted & only(rail.number)) || enter(memory, rail, memory.dmabuf)) continue;
-    rail.complain("stays closed, because it can't register the job's memory: " + verbs::reason(errno));
+    if (!(memory.wanted & only(rail.number)) || enter(memory, rail)) continue;
+    const std::string why = "stays closed, because it can't register the job's memory: " + verbs::reason(errno);
+    rail.complain(why);
+    if (refusal) *refusal = rail.port.name + " " + why;
     rail.fatal = true;
     close_locked(rail);
     return false;
@@ -88,6 +86,12 @@ bool Registry::open(Rail& rail) {
 void Registry::close(Rail& rail) {
   const std::lock_guard lock(mutex_);
   close_locked(rail);
+}
+
+void Registry::each_dmabuf(void (Dmabuf::*step)()) {
+  const std::lock_guard lock(mutex_);
+  for (Memory& memory : all_)
+    if (memory.dmabuf) (*memory.dmabuf.*step)();
 }
 
 void Registry::close_locked(Rail& rail) {

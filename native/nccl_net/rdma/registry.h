@@ -5,6 +5,7 @@
 #include <memory>
 #include <mutex>
 
+#include "dmabuf.h"
 #include "rail.h"
 
 namespace cwsnap::rdma {
@@ -18,7 +19,7 @@ struct Memory {
   uintptr_t address;
   size_t size;
   Kind kind;
-  int dmabuf = -1;  // our own copy: NCCL closes its descriptor at once, and a rail may be opened later
+  std::unique_ptr<Dmabuf> dmabuf;  // null if it is registered by its address
   uint64_t offset = 0;
   int users = 0;
   RailSet wanted = 0;
@@ -37,12 +38,14 @@ class Registry {
               std::map<int, std::string>& refused);
   void remove(Memory* memory);
 
-  // From the loop's thread. Open a rail and register all that is meant for it; false if that fails.
-  bool open(Rail& rail);
+  // From the loop's thread. Open a rail and register all that is meant for it; false if that fails. If the
+  // memory was the cause, `refusal` says so.
+  bool open(Rail& rail, std::string* refusal = nullptr);
   void close(Rail& rail);
+  void each_dmabuf(void (Dmabuf::*step)());
 
  private:
-  bool enter(Memory& memory, const Rail& rail, int dmabuf) const;
+  bool enter(Memory& memory, const Rail& rail) const;
   void close_locked(Rail& rail);
 
   const Rails& rails_;

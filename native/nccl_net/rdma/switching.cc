@@ -98,6 +98,10 @@ bool SendEnd::on_tick(int64_t now) {
   if (const int64_t stopped = now - std::exchange(ticked_at_, now); stopped > kHurryFor)
     alarm_at_ = std::min(now, alarm_at_ + stopped);  // a process that did not run did not try
   if (!trials_.planned() || asked_) return false;
+  if (control.awaits_peer()) {  // no outage, and nobody would answer a trial
+    alarm_at_ = now;
+    return false;
+  }
   watch(now);
   if (replaying_) {  // NCCL may not be calling us
     const std::lock_guard inside(gate_);
@@ -214,6 +218,7 @@ void SendEnd::wake() {
   Connection::wake();
   alarm_at_ = now_ms();
   trials_.end();
+  if (!path_) present_ = nullptr;  // no path has failed, so the search begins at home, as the first did
   const std::lock_guard inside(gate_);
   draining_ = false;
 }

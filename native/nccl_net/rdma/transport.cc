@@ -7,6 +7,7 @@
 #include <stdexcept>
 #include <utility>
 
+#include "../nics.h"
 #include "connection.h"
 
 namespace cwsnap::rdma {
@@ -89,19 +90,44 @@ void Transport::rest() {
     for (Connection* connection : connections_) connection->leave(*rail);
     registry.close(*rail);
   }
+  registry.each_dmabuf(&Dmabuf::close);
+}
+
+// A connection whose NICs are all dead waits for their repair, as at any time. A refusal of memory would not end.
+void Transport::register_again() {
+  registry.each_dmabuf(&Dmabuf::reopen);
+  RailSet opened = 0;
+  std::map<int, std::string> refusals;
+  for (auto& rail : rails) {
+    std::string refusal;
+    if (rail->users && registry.open(*rail, &refusal)) opened |= only(rail->number);
+    if (!refusal.empty()) refusals[rail->number] = refusal;
+  }
+  for (const Connection* connection : connections_)
+    for (const auto& [rail, why] : refusals)
+      if (const RailSet own = connection->usable_rails(); own & only(rail) && !(own & opened))
+        throw std::runtime_error(why);
 }
 
 void Transport::resume() {
   if (!resting_) return;
   const Places places = find_places(options);  // this may be another host now
-  const std::vector<Port>& found = places.ports;
   if (connections_.empty()) adopt(places);
+  std::vector<Port> before;
+  for (const auto& rail : rails) before.push_back(rail->port);
+  const std::vector<Port> found = without_newcomers(places.ports, before);
   if (found.size() != rails.size())
     throw std::runtime_error("this process had " + std::to_string(rails.size()) + " RDMA ports and finds " +
                              std::to_string(found.size()));
   for (auto& rail : rails) {
     rail->port = found[rail->number];
     rail->open_at = 0;
+  }
+  try {
+    register_again();
+  } catch (const std::runtime_error&) {
+    rest();
+    throw;
   }
   resting_ = false;
   for (auto& row : verdicts) std::fill(std::begin(row), std::end(row), Verdict{});

@@ -27,7 +27,9 @@ class Transport : public Watcher {
   // A rail is open only while it has users, so that a process without communicators can be dumped.
   void add(Connection* connection, RailSet rails);
   void remove(Connection* connection, RailSet rails);
+  // Close all devices and dma-bufs.
   void rest();
+  // Throws std::runtime_error, and then still rests.
   void resume();
   // Close the devices that have failed. That also ends the queue pairs that could not be destroyed.
   void close_failed();
@@ -52,6 +54,7 @@ class Transport : public Watcher {
 
  private:
   void adopt(const Places& places);
+  void register_again();
   void tick();
   void open_rails(int64_t now);
   void set_timer(int64_t us);

@@ -34,6 +34,12 @@ void fake_cuda_call(void)
 	pthread_mutex_unlock(&fake_calls);
 }
 
+int cuDriverGetVersion(int *version)
+{
+	*version = atoi(getenv("FAKE_CUDA_VERSION") ?: "13000");
+	return OK;
+}
+
 int cuCtxGetCurrent(void **context)
 {
 	*context = current;

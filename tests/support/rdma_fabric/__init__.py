@@ -47,7 +47,8 @@ Gid = tuple[str, int] | None
 def library() -> Path:
     """Return the built library, from a cache that test processes share."""
     sources = [HERE / "nic.cc", HERE / "verbs.cc"]
-    inputs = (*sources, *sorted(HERE.glob("*.h")), HERE / "verbs.map", Path(__file__))
+    headers = (*sorted(HERE.glob("*.h")), HERE.with_name("fake_gpu") / "fake_dmabuf.h")
+    inputs = (*sources, *headers, HERE / "verbs.map", Path(__file__))
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()[:16]
     folder = Path.home() / ".cache/cw-snapshot/rdma-fabric" / digest
     folder.mkdir(parents=True, exist_ok=True)

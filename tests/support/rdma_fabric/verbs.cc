@@ -4,6 +4,7 @@
 #include <sys/eventfd.h>
 #include <sys/stat.h>
 
+#include "../fake_gpu/fake_dmabuf.h"
 #include "objects.h"
 
 #undef ibv_get_device_list
@@ -118,6 +119,15 @@ int drop_all(Objects copy, ibv_context* context) {
   return left;
 }
 
+// Whether the stand-in for CUDA has made this dma-buf. A dead one has no bytes. Any other file is mapped.
+bool is_of_fake_gpu(int fd, fake_dmabuf& range) {
+  char name[64] = "";
+  const std::string link = "/proc/self/fd/" + std::to_string(fd);
+  if (readlink(link.c_str(), name, sizeof name - 1) < 0 || !strstr(name, FAKE_DMABUF_NAME)) return false;
+  if (pread(fd, &range, sizeof range, 0) != sizeof range) range = {};
+  return true;
+}
+
 ibv_mr* add_region(ibv_pd* pd, void* address, size_t length, uint64_t iova, unsigned access, const int* dmabuf,
                    uint64_t offset) {
   Lock lock(self.mutex);
@@ -125,6 +135,8 @@ ibv_mr* add_region(ibv_pd* pd, void* address, size_t length, uint64_t iova, unsi
   size_t page = getpagesize(), skipped = (dmabuf ? offset : uintptr_t(address)) % page;
   void* mapping = nullptr;
   struct stat status;
+  fake_dmabuf range{};
+  const bool on_gpu = dmabuf && is_of_fake_gpu(*dmabuf, range);
   if (error) {
   } else if (dmabuf && knob(device, K_no_dmabuf)) {
     error = EOPNOTSUPP;
@@ -138,17 +150,20 @@ ibv_mr* add_region(ibv_pd* pd, void* address, size_t length, uint64_t iova, unsi
     error = EINVAL;
   } else if (!dmabuf) {
     if (msync(static_cast<char*>(address) - skipped, length + skipped, MS_ASYNC)) error = EFAULT;
-  } else if (iova % page != skipped || offset + length > (status.st_size + page - 1) / page * page) {
+  } else if (iova % page != skipped ||
+             offset + length > (on_gpu ? range.bytes : (status.st_size + page - 1) / page * page)) {
     error = refused(device, "a range that does not fit the dmabuf", {{"offset", offset}, {"length", length}});
-  } else if (!(error = injected(pd->context, K_fail_dmabuf, EINVAL))) {
+  } else if (!(error = injected(pd->context, K_fail_dmabuf, EINVAL)) && !on_gpu) {
     mapping = mmap(nullptr, length + skipped, PROT_READ | PROT_WRITE, MAP_SHARED, *dmabuf, offset - skipped);
     if (mapping == MAP_FAILED) error = EINVAL;
   }
   uint32_t key = __atomic_add_fetch(&self.state->serial, 1, __ATOMIC_SEQ_CST) * 2;
   if (log(device, dmabuf ? "reg_dmabuf_mr" : "reg_mr", error,
-          {{"address", iova}, {"length", length}, {"offset", offset}, {"access", access}, {"key", key}}))
+          {{"address", iova}, {"length", length}, {"offset", offset}, {"access", access}, {"key", key},
+           {"export_flags", range.flags}}))
     return nullptr;
   char* memory = mapping ? static_cast<char*>(mapping) + skipped : static_cast<char*>(address);
+  if (on_gpu) memory = reinterpret_cast<char*>(range.address + offset);
   static_cast<Pd*>(pd)->users++;
   count(device, K_mrs);
   return self.mrs[key] =
