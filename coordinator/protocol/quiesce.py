@@ -162,7 +162,7 @@ class QuiesceSearch:
                 f"{who} made {status['counts'].get(k, 0)} of {n} calls on communicator {k}"
                 for k, n in lacks.items()
             ]
-            found += [f"{who} is inside an NCCL call or group"] * status["busy"]
+            found += [f"{who} is inside an NCCL call or group, or a graph's capture"] * status["busy"]
         return found[:_MAX_REASONS]
 
 

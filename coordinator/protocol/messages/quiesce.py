@@ -78,7 +78,7 @@ class RankStatus(TypedDict):
 
     pid: int
     busy: bool
-    """The process is inside an NCCL call or group."""
+    """The process is inside an NCCL call or group, or a CUDA graph's capture."""
     comms: list[CommunicatorStatus]
     counts: dict[str, int]
     connects: NotRequired[bool]

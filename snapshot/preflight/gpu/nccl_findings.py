@@ -113,6 +113,9 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
             fix = f"remove that obstacle; or {fix}"
         else:
             fix += "; or start the job with `--keep-communicators`"
+    elif feature.startswith(GRAPHS):
+        switches = framework_switches.against_graphs(_command_and_files(pid))
+        fix = f"a take can't count such calls, even with `--keep-communicators`: avoid them; or {switches}"
     what = "the job uses a part of NCCL that can't be recreated"
     return Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix)
 

@@ -34,6 +34,7 @@ def traces(folder: Path) -> dict[str, list[str]]:
 class Training(Cluster):
     variables: dict[str, str]
     torchrun = False
+    run_options: tuple[str, ...] = ("--gpu",)
     reference_nodes = "n1"
     """As many as the job has: NCCL orders the sends and receives of a group by the ranks' nodes."""
     calls = frozenset({"ncclAllReduce", "ncclAllGather", "ncclReduceScatter", "ncclSend", "ncclRecv"})
@@ -58,7 +59,7 @@ class Training(Cluster):
         launcher, ranks = self.python("calls"), ("--nproc-per-node", per_node)
         if self.torchrun:
             launcher, ranks = (*launcher, "-m", "torch.distributed.run", *ranks), ()
-        self.train(next(place), *launcher, run=("--gpu", *ranks), world=world)
+        self.train(next(place), *launcher, run=(*self.run_options, *ranks), world=world)
         for number in range(1, takes + 1):
             time.sleep(chance.uniform(0, STEP_SECONDS))
             report = self.take("--gpu")

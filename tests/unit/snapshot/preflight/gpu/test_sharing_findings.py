@@ -93,3 +93,6 @@ def test_the_fix_for_graphs_names_the_framework_that_runs() -> None:
     # This process may have loaded our net plugin for an earlier test, which gives another finding.
     [finding] = (one for one in nccl_findings.before_teardown([], [status]) if one.code == "nccl-feature")
     assert finding.fix.startswith("turn CUDA graphs off")
+    status["refusals"] = ["NCCL calls in a CUDA graph that the GPU can launch"]
+    [finding] = (one for one in nccl_findings.before_teardown([], [status]) if one.code == "nccl-feature")
+    assert finding.fix.startswith("a take can't count") and "turn CUDA graphs off" in finding.fix
