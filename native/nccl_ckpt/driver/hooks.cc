@@ -9,6 +9,7 @@
 #include "../graphs/graphs.h"
 #include "../graphs/watched.h"
 #include "../keep/dmabufs.h"
+#include "../keep/imports/driver_calls.h"
 #include "../loaded_code.h"
 #include "lookup.h"
 #include "shared_objects.h"
@@ -17,6 +18,7 @@
 namespace cwsnap::driver {
 namespace {
 
+using namespace keep::imports;
 using namespace sharing;
 
 // The newest cuda.h whose functions were compared with the list below.
@@ -121,15 +123,17 @@ CuResult get_address_and_status(Driver<const char*, void**, int, uint64_t, int*>
   X(cuGetProcAddress, get_address, (const char* a, void** b, int c, uint64_t d), (a, b, c, d))            \
   X(cuGetProcAddress_v2, get_address_and_status, (const char* a, void** b, int c, uint64_t d, int* e),    \
     (a, b, c, d, e))                                                                                      \
-  X(cuMemImportFromShareableHandle, import_memory, (MemoryHandle * a, void* b, int c), (a, b, c))         \
-  X(cuMemExportToShareableHandle, export_memory, (void* a, MemoryHandle b, int c, Flags d), (a, b, c, d)) \
+  X(cuMemImportFromShareableHandle, on_import, (MemoryHandle * a, void* b, int c), (a, b, c))             \
+  X(cuMemExportToShareableHandle, on_export, (void* a, MemoryHandle b, int c, Flags d), (a, b, c, d))     \
   X(cuMemGetHandleForAddressRange, export_range, (void* a, Address b, size_t c, int d, Flags e),          \
     (a, b, c, d, e))                                                                                      \
   X(cuMulticastCreate, create_multicast, (MemoryHandle * a, const void* b), (a, b))                       \
-  X(cuMemRetainAllocationHandle, retain_handle, (MemoryHandle * a, void* b), (a, b))                      \
-  X(cuMemRelease, release_handle, (MemoryHandle a), (a))                                                  \
-  X(cuMemMap, map_memory, (Address a, size_t b, size_t c, MemoryHandle d, Flags e), (a, b, c, d, e))      \
-  X(cuMemUnmap, unmap_memory, (Address a, size_t b), (a, b))                                              \
+  X(cuMemRetainAllocationHandle, on_retain, (MemoryHandle * a, void* b), (a, b))                          \
+  X(cuMemRelease, on_release, (MemoryHandle a), (a))                                                      \
+  X(cuMemMap, on_map, (Address a, size_t b, size_t c, MemoryHandle d, Flags e), (a, b, c, d, e))          \
+  X(cuMemUnmap, on_unmap, (Address a, size_t b), (a, b))                                                  \
+  X(cuMemSetAccess, on_access, (Address a, size_t b, const void* c, size_t d), (a, b, c, d))              \
+  X(cuMemGetAllocationPropertiesFromHandle, on_properties, (void* a, MemoryHandle b), (a, b))             \
   X(cuIpcGetMemHandle, export_ipc_memory, (IpcHandle * a, Address b), (a, b))                             \
   X(cuIpcOpenMemHandle, open_ipc_memory, (Address * a, IpcHandle b, unsigned c), (a, b, c))               \
   X(cuIpcOpenMemHandle_v2, open_ipc_memory, (Address * a, IpcHandle b, unsigned c), (a, b, c))            \

@@ -8,6 +8,8 @@
 #include <mutex>
 #include <vector>
 
+#include "../loaded_code.h"
+#include "../real.h"
 #include "hooks.h"
 #include "sharing_table.h"
 
@@ -16,9 +18,13 @@ namespace {
 
 using Guard = std::lock_guard<std::mutex>;
 
+std::atomic<uint64_t> last_allocation;
+
 // Memory of cuMemCreate or of an import. Private memory is followed too: it may be exported after it was
 // mapped.
 struct Allocation {
+  const uint64_t number = ++last_allocation;
+  Address address = 0;  // of its oldest mapping, or of one that has ended
   std::vector<std::unique_ptr<Counted>> shared;
 
   // Counts once for each way and library, however often the memory is exported.
@@ -77,6 +83,11 @@ std::shared_ptr<Allocation> allocation_of(Objects& self, MemoryHandle handle) {
   return entry.allocation;
 }
 
+bool has_mapping(const Objects& self, MappedAllocation allocation) {
+  const auto mapping = self.mappings.find(allocation.address);
+  return mapping != self.mappings.end() && mapping->second.allocation->number == allocation.number;
+}
+
 void add_reference(Objects& self, MemoryHandle handle, std::shared_ptr<Allocation> allocation) {
   HandleEntry& entry = self.handles[handle];
   entry.allocation = std::move(allocation);
@@ -84,9 +95,9 @@ void add_reference(Objects& self, MemoryHandle handle, std::shared_ptr<Allocatio
 }
 
 template <typename Call>
-CuResult make_handle(Kind kind, const MemoryHandle* handle, Call call) {
+CuResult make_handle(std::unique_ptr<Counted> counted, const MemoryHandle* handle, Call call) {
   auto allocation = std::make_shared<Allocation>();
-  allocation->share(std::make_unique<Counted>(kind));
+  allocation->share(std::move(counted));
   if (const CuResult failed = call()) return failed;
   const Guard guard(objects().mutex);
   add_reference(objects(), *handle, std::move(allocation));
@@ -137,12 +148,20 @@ Address start_of_allocation(Address address) {
 
 CuResult import_memory(Driver<MemoryHandle*, void*, int> real, MemoryHandle* handle, void* shareable,
                        int type) {
-  return make_handle(Kind::imported, handle, [&] { return real(handle, shareable, type); });
+  auto counted = std::make_unique<Counted>(Kind::imported);
+  return make_handle(std::move(counted), handle, [&] { return real(handle, shareable, type); });
+}
+
+CuResult import_memory_for_nccl(Driver<MemoryHandle*, void*, int> real, MemoryHandle* handle, void* shareable,
+                                int type) {
+  auto counted = std::make_unique<Counted>(Kind::imported, path_of(nccl_symbol("ncclGetErrorString")), true);
+  return make_handle(std::move(counted), handle, [&] { return real(handle, shareable, type); });
 }
 
 CuResult create_multicast(Driver<MemoryHandle*, const void*> real, MemoryHandle* handle,
                           const void* properties) {
-  return make_handle(Kind::multicast, handle, [&] { return real(handle, properties); });
+  auto counted = std::make_unique<Counted>(Kind::multicast);
+  return make_handle(std::move(counted), handle, [&] { return real(handle, properties); });
 }
 
 CuResult export_memory(Driver<void*, MemoryHandle, int, Flags> real, void* shareable, MemoryHandle handle,
@@ -190,8 +209,24 @@ CuResult map_memory(Driver<Address, size_t, size_t, MemoryHandle, Flags> real, A
   if (const CuResult failed = real(address, size, offset, handle, flags)) return failed;
   Objects& self = objects();
   const Guard guard(self.mutex);
-  self.mappings[address] = {size, allocation_of(self, handle)};
+  const auto allocation = allocation_of(self, handle);
+  if (!has_mapping(self, {allocation->number, allocation->address})) allocation->address = address;
+  self.mappings[address] = {size, allocation};
   return 0;
+}
+
+std::optional<MappedAllocation> mapped_allocation(MemoryHandle handle) {
+  Objects& self = objects();
+  const Guard guard(self.mutex);
+  const auto entry = self.handles.find(handle);
+  if (entry == self.handles.end()) return {};
+  const MappedAllocation found{entry->second.allocation->number, entry->second.allocation->address};
+  return has_mapping(self, found) ? std::optional(found) : std::nullopt;
+}
+
+bool is_mapped(MappedAllocation allocation) {
+  const Guard guard(objects().mutex);
+  return has_mapping(objects(), allocation);
 }
 
 // One call may end several mappings, but never a part of one.

@@ -8,6 +8,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 
 namespace cwsnap::sharing {
 
@@ -34,6 +35,18 @@ CuResult release_handle(Driver<MemoryHandle>, MemoryHandle);
 CuResult map_memory(Driver<Address, size_t, size_t, MemoryHandle, Flags>, Address, size_t size, size_t offset,
                     MemoryHandle, Flags);
 CuResult unmap_memory(Driver<Address, size_t>, Address, size_t size);
+
+// An import that one of our threads makes in NCCL's place.
+CuResult import_memory_for_nccl(Driver<MemoryHandle*, void*, int>, MemoryHandle*, void* shareable, int type);
+
+// Unlike a handle or an address, the number never comes to mean other memory.
+struct MappedAllocation {
+  uint64_t number;
+  Address address;
+};
+// Returns nothing if the memory is not mapped.
+std::optional<MappedAllocation> mapped_allocation(MemoryHandle);
+bool is_mapped(MappedAllocation);
 
 // Legacy IPC, and managed memory.
 CuResult export_ipc_memory(Driver<IpcHandle*, Address>, IpcHandle*, Address);

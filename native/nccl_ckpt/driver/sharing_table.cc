@@ -56,6 +56,12 @@ _Unwind_Reason_Code visit_frame(_Unwind_Context* frame, void* result) {
   return !caller.is_nccl && is_go_between(caller.path) ? _URC_NO_REASON : _URC_END_OF_STACK;
 }
 
+Caller find_caller() {
+  Caller caller;
+  _Unwind_Backtrace(visit_frame, &caller);
+  return caller;
+}
+
 uint32_t* count_in_row(Kind kind, std::string name, bool by_nccl) {
   if (name.size() >= sizeof Row::name) name.erase(0, name.size() - sizeof Row::name + 1);
   while (adding_row.test_and_set(std::memory_order_acquire)) sched_yield();
@@ -79,8 +85,7 @@ uint32_t* count_in_row(Kind kind, std::string name, bool by_nccl) {
 }  // namespace
 
 Counted::Counted(Kind kind) {
-  Caller caller;
-  _Unwind_Backtrace(visit_frame, &caller);
+  const Caller caller = find_caller();
   count_ = count_in_row(kind, caller.path, caller.is_nccl);
 }
 
@@ -88,6 +93,18 @@ Counted::Counted(Kind kind, const std::string& name, bool by_nccl)
     : count_(count_in_row(kind, name, by_nccl)) {}
 
 Counted::~Counted() { __atomic_sub_fetch(count_, 1, __ATOMIC_SEQ_CST); }
+
+bool called_by_nccl() { return find_caller().is_nccl; }
+
+uint32_t count_of_nccls(Kind kind) {
+  uint32_t count = 0;
+  for (const Row& row : table.rows) {
+    // A row is complete before it counts anything.
+    const uint32_t in_row = __atomic_load_n(&row.count, __ATOMIC_SEQ_CST);
+    if (in_row && row.kind == kind && row.by_nccl) count += in_row;
+  }
+  return count;
+}
 
 void clear_table() {
   // The child keeps the functions that its parent has found, and may start CUDA with them.

@@ -37,6 +37,10 @@ class Counted {
   uint32_t* count_;
 };
 
+// Whether the call of the driver on this thread is NCCL's.
+bool called_by_nccl();
+uint32_t count_of_nccls(Kind);
+
 // In a forked child, which can't use its parent's GPU memory.
 void clear_table();
 
