@@ -20,13 +20,34 @@ from examples.cwsnap_net import CUDA, HOST, NetError, Plugin
 
 ARENA = 65 << 20
 UNWRITTEN = b"?"
+THROUGH_PCIE = 1
+"""CU_MEM_RANGE_FLAG_DMA_BUF_MAPPING_TYPE_PCIE."""
+
+
+def exported_by_cuda() -> tuple[int, int]:
+    """Return the address and the dma-buf of new memory on the third GPU of the stand-in for CUDA."""
+    cuda = ctypes.CDLL("libcuda.so.1")
+    address = ctypes.c_uint64()
+    fd = ctypes.c_int()
+    size = ctypes.c_size_t(ARENA)
+    flags = ctypes.c_uint64(THROUGH_PCIE)
+    assert not cuda.cuCtxSetCurrent(ctypes.c_void_p(3))
+    assert not cuda.cuMemAlloc_v2(ctypes.byref(address), size)
+    assert not cuda.cuMemGetHandleForAddressRange(ctypes.byref(fd), address, size, 1, flags)
+    return address.value, fd.value
 
 
 class Arena:
     """The registered memory of a communicator. No place is used twice, so that a late write shows."""
 
     def __init__(self, plugin: Plugin, comm: ctypes.c_void_p, kind: str = "host") -> None:
-        """:param kind: `host`, or GPU memory as `peer` or `dmabuf`."""
+        """:param kind: `host`, or GPU memory as `peer`, `dmabuf` or `cuda`."""
+        if kind == "cuda":
+            self.start, fd = exported_by_cuda()
+            self.free = self.start
+            self.region = plugin.register_dmabuf(comm, self.start, ARENA, fd)
+            os.close(fd)
+            return
         fd = os.memfd_create("dmabuf") if kind == "dmabuf" else -1
         if fd >= 0:
             os.ftruncate(fd, ARENA)
@@ -60,6 +81,11 @@ class Calls:
 
     def plugin(self, method: str, *arguments: Any) -> Any:
         return getattr(self._plugin, method)(*arguments)
+
+    def obstacle(self) -> bytes | None:
+        ask = ctypes.CDLL(sys.argv[1]).cw_net_obstacle
+        ask.restype = ctypes.c_char_p
+        return ask()  # type: ignore[no-any-return]
 
     def listen(self, device: int) -> tuple[bytes, int | None]:
         handle, listener = self._plugin.listen(device)

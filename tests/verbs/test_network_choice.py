@@ -284,6 +284,16 @@ def test_a_new_nccl_keeps_its_own_transport(hosts: Hosts, tmp_path: Path) -> Non
     assert "NCCL_NET_PLUGIN=none" in ranks[1]("os.popen('env').read()").split()
 
 
+def test_a_job_that_keeps_its_communicators_gets_our_plugin(hosts: Hosts, tmp_path: Path) -> None:
+    hosts.libraries = fake_nccl.build(tmp_path / "fake")["nccl"].parent
+    ranks = [hosts.start(host, FAKE_NCCL_NET="", CWSNAP_NCCL_KEEP="1") for host in "ab"]
+    join(ranks)
+    [line] = hosts.said()
+    assert "NCCL 2.30.7 uses InfiniBand (mlx5_0, mlx5_1) through our net plugin" in line
+    assert "--keep-communicators" in line
+    assert not any(rank.tell()["verbs"] for rank in ranks)
+
+
 @pytest.mark.parametrize(
     ("text", "why"), [(b"ibv_from_future", "asks for ibv_from_future"), (b"other", "tested up to NCCL")]
 )
