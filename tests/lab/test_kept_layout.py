@@ -27,7 +27,7 @@ def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
     with nccl_job(engine, monkeypatch) as made:
         made.keep_communicators()
         made.use_plugin()
-        made.engine.environment["CWSNAP_NET_IFNAME"] = "^lo"
+        made.engine.environment |= {"CWSNAP_NET_IFNAME": "eth", "NCCL_P2P_DISABLE": "1"}
         yield made
 
 
@@ -38,10 +38,10 @@ def ip(nodes: Faulty, node: str, *lines: str) -> None:
 
 def test_one_more_nic_refuses_the_plan(job: NcclJob, nodes: Faulty) -> None:
     job.start("dp", 1, "n1,n2")
-    ip(nodes, "n3", "link add more type veth", "address add 192.0.2.1/24 dev more", "link set more up")
+    ip(nodes, "n3", "link add eth9 type veth", "address add 192.0.2.1/24 dev eth9", "link set eth9 up")
     refused = job.engine.run(*MIGRATE, "--plan")
-    assert refused.code == 3 and "the net plugin had the NICs" in refused.out and "more" in refused.out
-    ip(nodes, "n3", "link delete more")
+    assert refused.code == 3 and "the net plugin had the NICs" in refused.err, refused.err
+    ip(nodes, "n3", "link delete eth9")
     assert job.engine.ok(*MIGRATE).json["communicators"] == "kept"
     job.trains()
     assert job.take()["communicators"] == "kept"

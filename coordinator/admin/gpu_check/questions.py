@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -16,6 +17,8 @@ PARTS = {
     "options": "Optional features",
     "nodes": "Several nodes",
 }
+CYCLES = 100
+"""How often the group `keep` takes one job, by default."""
 _LONGEST_REASON = 400
 """Characters of a failed step's reason in a finding. check.json has all of it."""
 _NO_TAKES = "rely on the jobs' own checkpoints instead of snapshots"
@@ -30,7 +33,45 @@ class GpuQuestion:
     title: str
     fix: str
     """What to do on a machine where a step of the group fails."""
+    step_fixes: Mapping[str, str] = field(default_factory=dict)
+    """What to do instead if only steps of these names fail."""
 
+
+class KeepStep(StrEnum):
+    """The steps of the group `keep`."""
+
+    EXPORTED = "keep: memory that was exported"
+    RELEASED = "keep: an import that was released"
+    PAUSES = "keep: both pauses"
+    P2P = "keep: P2P between GPUs"
+    SHM = "keep: pinned shared memory files"
+    GRAPH = "keep: a graph with NCCL"
+    STORAGE = "keep: custom storage"
+    CYCLES = "keep: many takes"
+    NODES_PAUSES = "keep: both pauses on several nodes"
+    NODES_GRAPH = "keep: a graph across nodes"
+    GPU_DIRECT = "keep: GPUDirect after a restore"
+    MULTICAST = "keep: multicast after a restore"
+    HELD = "keep: an import that is only held"
+    MAPPED = "keep: an import that is mapped"
+
+
+_NO_P2P = "if the shared memory files pass, give jobs that keep communicators NCCL_P2P_DISABLE=1"
+_NOT_NEEDED = "no take depends on that; restart the node if the driver hangs"
+_KEEP_FIXES: Mapping[str, str] = {
+    KeepStep.EXPORTED: _NO_P2P,
+    KeepStep.RELEASED: _NO_P2P,
+    KeepStep.P2P: _NO_P2P,
+    KeepStep.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
+    KeepStep.GRAPH: "turn your framework's CUDA graphs off",
+    KeepStep.STORAGE: "leave `gpu_custom_storage` off for jobs that keep communicators",
+    KeepStep.NODES_PAUSES: "start jobs on several nodes without `--keep-communicators`",
+    KeepStep.NODES_GRAPH: "on several nodes, turn your framework's CUDA graphs off",
+    KeepStep.GPU_DIRECT: "give jobs that keep communicators NCCL_NET_GDR_LEVEL=LOC",
+    KeepStep.MULTICAST: _NOT_NEEDED,
+    KeepStep.HELD: _NOT_NEEDED,
+    KeepStep.MAPPED: _NOT_NEEDED,
+}
 
 BEFORE = "machine"
 AFTER = "clean-up"
@@ -60,12 +101,15 @@ QUESTIONS = {
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
-    # Nobody reports how the driver bears the last three, or it is reported to fail. A hang costs least here.
+    # Nobody reports how the driver bears the last four, or it is reported to fail. A hang costs least here.
     "other-gpu": GpuQuestion(
         "takes", "a restore onto another GPU", "restore jobs only on the GPUs that they ran on"
     ),
     "libcuda": GpuQuestion(
         "stacks", "containers with their own libcuda", "use images whose CUDA is no newer than the driver's"
+    ),
+    "keep": GpuQuestion(
+        "options", "kept communicators", "start jobs without `--keep-communicators`", _KEEP_FIXES
     ),
     "shared": GpuQuestion(
         "stacks", "shared GPU memory is refused", "don't take jobs that share GPU memory outside NCCL"
@@ -123,6 +167,12 @@ def _shortened(reason: str) -> str:
     return f"{line[:half]} ... {line[-half:]}"
 
 
+def _fix(question: GpuQuestion, failed: Sequence[CheckStep]) -> str:
+    if not all(step.name in question.step_fixes for step in failed):
+        return question.fix
+    return "; ".join(f"{step.name}: {question.step_fixes[step.name]}" for step in failed)
+
+
 def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
     """A step that was not made has not passed, so its group gets a warning."""
     question = QUESTIONS[group]
@@ -132,7 +182,7 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
         # Each step adds one thing to the one before, so the first failure is nearest to the cause.
         evidence = f"{failed[0].name}: {_shortened(failed[0].why)}"
         what = f"{question.title}: {len(failed)} of {len(steps)} steps failed"
-        return Finding(code, Severity.REFUSAL, what, evidence, question.fix)
+        return Finding(code, Severity.REFUSAL, what, evidence, _fix(question, failed))
     if unfinished := [step.name for step in steps if step.verdict == "not done"]:
         evidence = f"the check ended during this step: {unfinished[0]}"
         return Finding(code, Severity.WARNING, f"{question.title}: not finished", evidence, again)
@@ -140,11 +190,11 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
         return Finding(
             code, Severity.WARNING, f"{question.title}: not checked", "the check ended before", again
         )
+    results = [f"{step.name}: {step.facts['result']}" for step in steps if "result" in step.facts]
     if skipped := [step for step in steps if step.verdict == "skipped"]:
         state = (
             "not checked" if len(skipped) == len(steps) else f"{len(skipped)} of {len(steps)} steps skipped"
         )
-        reasons = "; ".join(dict.fromkeys(step.why for step in skipped))
-        return Finding(code, Severity.WARNING, f"{question.title}: {state}", reasons)
-    results = [f"{step.name}: {step.facts['result']}" for step in steps if "result" in step.facts]
+        reasons = dict.fromkeys(_shortened(step.why) for step in skipped)
+        return Finding(code, Severity.WARNING, f"{question.title}: {state}", "; ".join([*reasons, *results]))
     return Finding(code, Severity.OK, question.title, "; ".join(results))

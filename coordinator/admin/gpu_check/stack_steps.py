@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check import between_steps, other_gpu
+from cw_snapshot.coordinator.admin.gpu_check.keeping import KeepSteps
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     EXPANDABLE,
@@ -54,6 +55,7 @@ class StackSteps:
             "between-steps": partial(between_steps.run, self._runner),
             "other-gpu": partial(other_gpu.run, self._runner),
             "libcuda": self._own_libcuda,
+            "keep": KeepSteps(self._runner).run,
             "shared": self._shared_memory,
         }
 

@@ -12,10 +12,11 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check import parts
-from cw_snapshot.coordinator.admin.gpu_check.questions import Facts
+from cw_snapshot.coordinator.admin.gpu_check.questions import CYCLES, Facts
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training, Trainings
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import Verdicts
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.native import native_dir
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 OUR_PYTHON = (sys.executable, "-I", "-B")
@@ -49,6 +50,23 @@ class GpuCheckOptions:
     libcuda: Path | None = None
     copy: Path | None = None
     """Where check.json goes besides the archive."""
+    cycles: int = CYCLES
+
+
+def rdma_devices() -> list[str]:
+    return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+
+
+def plugin_settings(network: str, plugin: str, transport: str) -> list[str]:
+    """Return arguments of `env` with which NCCL fails rather than use another network than this one."""
+    # By name and folder: not every NCCL takes a path.
+    folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
+    return [
+        f"NCCL_NET={network}",
+        f"NCCL_NET_PLUGIN={plugin}",
+        f"LD_LIBRARY_PATH={folders}",
+        f"CWSNAP_NET_TRANSPORT={transport}",
+    ]
 
 
 def printed(*command: str | Path) -> str:

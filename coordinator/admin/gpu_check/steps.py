@@ -28,7 +28,15 @@ from tempfile import TemporaryDirectory
 
 from cw_snapshot.coordinator.admin.gpu_check import parts, replay
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, Facts
-from cw_snapshot.coordinator.admin.gpu_check.step_runner import JOB, PROGRAMS, SEES_A_GPU, StepRunner, printed
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
+    JOB,
+    PROGRAMS,
+    SEES_A_GPU,
+    StepRunner,
+    plugin_settings,
+    printed,
+    rdma_devices,
+)
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -37,7 +45,7 @@ from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
-from cw_snapshot.snapshot.native import native_dir, program
+from cw_snapshot.snapshot.native import program
 
 _TORCH_STEPS = 5000
 """Of the undisturbed training: more than the other gets to."""
@@ -48,10 +56,6 @@ _PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
 """Of one lane, one way, by generation."""
 _ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
 _RESCUE_SECONDS = 2
-
-
-def _rdma_devices() -> list[str]:
-    return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
 
 
 class DriverSteps:
@@ -223,7 +227,7 @@ class DriverSteps:
         """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
         rather than use another. Both jobs start without `--gpu`, which may turn NCCL's InfiniBand off.
         """
-        transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if _rdma_devices() else "tcp")
+        transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if rdma_devices() else "tcp")
         nodes = self._options.nodes
         lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
         size = str(min(_SUM_MIB, self._runner.mib // 8))
@@ -231,10 +235,7 @@ class DriverSteps:
         own: Facts = {}
 
         def measure(name: str, plugin: str, facts: Facts) -> None:
-            # By name and folder: not every NCCL takes a path.
-            folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
-            settings = [f"NCCL_NET={name}", f"NCCL_NET_PLUGIN={plugin}", f"LD_LIBRARY_PATH={folders}"]
-            settings += [f"CWSNAP_NET_TRANSPORT={transport}", "NCCL_DEBUG=INFO"]
+            settings = [*plugin_settings(name, plugin, transport), "NCCL_DEBUG=INFO"]
             training = replace(self._spread(name, nodes), command=["env", *settings, *job], run_options=())
             self._jobs.run(training, facts)
             log = self._jobs.output()
@@ -272,7 +273,7 @@ class DriverSteps:
             lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
             facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
         (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
-        facts["rdma"] = _rdma_devices()
+        facts["rdma"] = rdma_devices()
         facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
         cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
         facts["machine"] = {

@@ -168,6 +168,10 @@ class Trainings:
         if not (self._folder / "repository").exists():
             self.command("repo init")
 
+    def remove_repository(self) -> None:
+        shutil.rmtree(self._folder / "repository", ignore_errors=True)
+        self._snapshot = ""
+
     def refusals(self) -> set[str]:
         """Return the codes of the findings for which a take of the running job would be refused."""
         plan = self.command("take", self._id, "--gpu", "--plan", may_fail=True)
@@ -190,7 +194,7 @@ class Trainings:
             report = self.command(*words, "--force")
         self._snapshot = report["snapshot"]
         kept = ("pause_seconds", "pause_parts_seconds", "node_times", "extra_memory_bytes", "findings")
-        facts |= {name: report[name] for name in (*kept, "pages") if name in report}
+        facts |= {name: report[name] for name in (*kept, "pages", "communicators") if name in report}
         facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
         self.goes_on()
         if refused:

@@ -26,6 +26,10 @@ class StepFailedError(Exception):
     """The step has found something that does not work."""
 
 
+class NotAskedError(Exception):
+    """The step has found that this machine can't answer its question. It counts as skipped."""
+
+
 class LateError(BaseException):
     """The step's time is over. No Exception, so that nothing on the way takes it for a failure of its own."""
 
@@ -87,8 +91,12 @@ class Verdicts:
         if not lacks:
             self.write()
             begun = time.monotonic()
-            step.why = self._failure(work, step.facts, seconds)
-            step.verdict = "FAILED" if step.why else "ok"
+            try:
+                step.why = self._failure(work, step.facts, seconds)
+                step.verdict = "FAILED" if step.why else "ok"
+            except NotAskedError as error:
+                step.why = str(error)
+                step.verdict = "skipped"
             step.seconds = round(time.monotonic() - begun, 2)
         print(f"{step.verdict:8} {step.name}  {step.seconds} s", file=sys.stderr, flush=True)
 
@@ -96,6 +104,8 @@ class Verdicts:
         try:
             with limited(seconds):
                 work(facts)
+        except NotAskedError:
+            raise
         except LateError:
             return f"the step did not finish within {seconds:.0f} s (--limit)"
         except CwError as error:

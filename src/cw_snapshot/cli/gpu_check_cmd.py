@@ -12,7 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, absolute, command, note
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.coordinator.admin.gpu_check.questions import GROUPS, PARTS
+from cw_snapshot.coordinator.admin.gpu_check.questions import CYCLES, GROUPS, PARTS
 from cw_snapshot.errors import ExitCode, UsageError
 
 ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
@@ -58,6 +58,12 @@ def _existing(option: str, path: Path | None) -> Path | None:
 @click.option(
     "--limit", type=parse_seconds, metavar="DURATION", default="3m", help="The time limit for each step (3m)."
 )
+@click.option(
+    "--cycles",
+    type=click.IntRange(min=1),
+    default=CYCLES,
+    help=f"How often the group keep takes one job ({CYCLES}). Each take has the time of --limit.",
+)
 @click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
 @click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
 @click.option("--force", is_flag=True, help="Replace the page or archive if it exists.")
@@ -70,6 +76,7 @@ def gpu_check_command(
     nodes: list[str] | None,
     work: Path | None,
     limit: float,
+    cycles: int,
     archive: Path | None,
     output: str | None,
     force: bool,
@@ -111,6 +118,7 @@ def gpu_check_command(
         nodes=nodes or (),
         cluster=context.settings.cluster and absolute(context.settings.cluster),
         limit=limit,
+        cycles=cycles,
     )
     report = run_check(options, render)
     findings = [finding for own in report.findings.values() for finding in own]

@@ -14,7 +14,7 @@ from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.cli.gpu_check_cmd import ARCHIVE_NAME
 from cw_snapshot.cli.status_page.gpu_check_page import render
 from cw_snapshot.coordinator.admin.gpu_check.check import run_check
-from cw_snapshot.coordinator.admin.gpu_check.questions import GROUPS
+from cw_snapshot.coordinator.admin.gpu_check.questions import CYCLES, GROUPS
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.errors import CwError
@@ -76,13 +76,19 @@ def parse() -> GpuCheckOptions:
         metavar="SECONDS",
         help="the time limit of each step, in seconds; default: 180",
     )
+    add(
+        "--cycles",
+        type=int,
+        default=CYCLES,
+        help=f"how often the group keep takes one job; default: {CYCLES}",
+    )
     options = parser.parse_args()
     if known := os.environ.get("CW_SNAPSHOT_CLUSTER"):
         options.cluster = options.cluster or Path(known).absolute()
     if options.nodes and not (options.cluster and options.work):
         parser.error("--nodes needs --cluster, and --work with a folder that all nodes share")
-    if options.limit <= 0:
-        parser.error("--limit must be positive")
+    if min(options.limit, options.cycles) <= 0:
+        parser.error("--limit and --cycles must be positive")
     return GpuCheckOptions(**vars(options))
 
 

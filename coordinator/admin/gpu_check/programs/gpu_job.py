@@ -24,11 +24,13 @@ import zlib
 from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from ctypes import byref, c_int, c_size_t, c_void_p
+from ctypes import byref, c_int, c_size_t, c_uint64, c_void_p
+from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART, RANK, WORLD, Gpu, call, expect
-from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_graph import CountingGraph
+from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_graph import CAPTURE_GLOBAL, CountingGraph
+from cw_snapshot.coordinator.admin.gpu_check.programs.import_states import ORDERS, ImportState
 from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import ExpandableSegment, SharedSegment
 from cw_snapshot.coordinator.admin.gpu_check.programs.nvml_users import OwnMonitors, SmiLoop
 
@@ -39,6 +41,7 @@ SWEEP = 16
 NAP_SECONDS = 0.02
 NUMBERS = 1 << 14
 TIMED_SUMS = 4
+STREAM_NON_BLOCKING = 1
 NCCL_INT64, NCCL_SUM = 4, 0
 NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6
 
@@ -85,16 +88,41 @@ class SumCommunicator:
                     peer.sendall(bytes(unique))
         return unique
 
-    def add_up(self, step: int) -> None:
-        """The sum is wrong if a rank is at another step."""
+    def add_up(self, step: int, launch: Callable[[], None] | None = None) -> None:
+        """The sum is wrong if a rank is at another step.
+
+        :param launch: what :meth:`capture` has returned, to sum with that graph.
+        """
         self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])) * self._count)
-        self._sum(self._count)
+        if launch:
+            launch()
+        else:
+            self._sum(self._count)
         total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
         expect(self._gpu.holds(self._numbers, total), f"wrong sum at step {step}")
 
-    def _sum(self, count: int) -> None:
+    def capture(self) -> Callable[[], None]:
+        """Capture a sum in a CUDA graph, and return the function that launches that."""
+        driver = self._gpu.driver
+        stream = c_void_p()
+        graph = c_void_p()
+        executable = c_void_p()
+        self.add_up(0)  # NCCL may connect the ranks in its first call
+        call(driver, "cuStreamCreate", byref(stream), STREAM_NON_BLOCKING)
+        call(driver, "cuStreamBeginCapture_v2", stream, CAPTURE_GLOBAL)
+        self._sum(self._count, stream)
+        call(driver, "cuStreamEndCapture", stream, byref(graph))
+        call(driver, "cuGraphInstantiateWithFlags", byref(executable), graph, c_uint64(0))
+
+        def launch() -> None:
+            call(driver, "cuCtxSynchronize")  # this stream does not wait for the copy of the numbers
+            call(driver, "cuGraphLaunch", executable, stream)
+
+        return launch
+
+    def _sum(self, count: int, stream: c_void_p | None = None) -> None:
         at = self._numbers
-        call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, None)
+        call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, stream)
 
     def lose_peer(self) -> None:
         """Rank 1 closes its connections by an abort: if it died, the launcher would end rank 0 too."""
@@ -214,7 +242,10 @@ def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
 def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], None]]:
     works: list[Callable[[int], None]] = []
     if options.nccl:
-        works.append(SumCommunicator(gpu, options.nccl).add_up)
+        peers = SumCommunicator(gpu, options.nccl)
+        works.append(peers.add_up)
+        if options.nccl_graph:
+            works.append(partial(peers.add_up, launch=peers.capture()))
     if options.workers:  # after NCCL, so that they inherit its files too
         works.append(Workers(gpu, options.workers).read)
     if options.graph:
@@ -223,6 +254,8 @@ def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], 
         works.append(ExpandableSegment(gpu).step)
     if options.share_until:
         works.append(SharedSegment(gpu, options.share_until).step)
+    if options.import_state:
+        works.append(ImportState(gpu, options.import_state, options.map_at).step)
     if options.monitor:
         works.append(OwnMonitors().step)
     if options.smi:
@@ -237,6 +270,9 @@ def main() -> None:
     parser.add_argument("--spread", action="store_true", help="each rank has its own GPU")
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--graph", action="store_true", help="launch a CUDA graph at each step")
+    parser.add_argument("--nccl-graph", action="store_true", help="also sum with a CUDA graph at each step")
+    parser.add_argument("--import-state", choices=ORDERS, help="leave memory of a child in this state")
+    parser.add_argument("--map-at", type=Path, help="the child maps that memory once this file exists")
     parser.add_argument("--expandable", action="store_true", help="map and unmap memory at each step")
     parser.add_argument("--share-until", type=Path, help="share memory with a child until this file exists")
     parser.add_argument("--monitor", action="store_true", help="have a child and a thread that poll NVML")

@@ -55,6 +55,21 @@ def create(gpu: Gpu) -> c_uint64:
     return handle
 
 
+def export(gpu: Gpu, handle: c_uint64) -> int:
+    """Return a new descriptor of a part."""
+    exported = c_int()
+    call(gpu.driver, "cuMemExportToShareableHandle", byref(exported), handle, POSIX_FILE_DESCRIPTOR, NO_FLAGS)
+    return exported.value
+
+
+def import_handle(gpu: Gpu, exported: int) -> c_uint64:
+    handle = c_uint64()
+    call(
+        gpu.driver, "cuMemImportFromShareableHandle", byref(handle), c_void_p(exported), POSIX_FILE_DESCRIPTOR
+    )
+    return handle
+
+
 def content(step: int) -> bytes:
     return step.to_bytes(8) * (PART // 8)
 
@@ -108,17 +123,9 @@ class SharedSegment:
         with theirs:
             command = [sys.executable, "-I", "-B", __file__, str(theirs.fileno())]
             self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
-        exported = c_int()
-        call(
-            gpu.driver,
-            "cuMemExportToShareableHandle",
-            byref(exported),
-            handle,
-            POSIX_FILE_DESCRIPTOR,
-            NO_FLAGS,
-        )
-        socket.send_fds(self._child, [b"."], [exported.value])
-        os.close(exported.value)
+        exported = export(gpu, handle)
+        socket.send_fds(self._child, [b"."], [exported])
+        os.close(exported)
 
     def step(self, step: int) -> None:
         if self._released:
@@ -142,10 +149,7 @@ def import_from(parent: socket.socket) -> None:
     """The child stays a CUDA process after the release, so that a take has to accept a former importer."""
     gpu = Gpu(0)
     (exported,) = socket.recv_fds(parent, 1, 1)[1]
-    handle = c_uint64()
-    call(
-        gpu.driver, "cuMemImportFromShareableHandle", byref(handle), c_void_p(exported), POSIX_FILE_DESCRIPTOR
-    )
+    handle = import_handle(gpu, exported)
     os.close(exported)
     part = MappedPart(gpu, reserve(gpu, PART), handle)
     while message := parent.recv(8, socket.MSG_WAITALL):

@@ -1,0 +1,200 @@
+"""The steps that try `--keep-communicators`: one for each question that only hardware can answer.
+
+questions.py says for each step what to do if it fails.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from cw_snapshot.coordinator.admin.gpu_check import parts
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts, KeepStep
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import JOB, StepRunner, plugin_settings, rdma_devices
+from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
+from cw_snapshot.coordinator.admin.gpu_check.verdicts import NotAskedError, StepFailedError, limited
+from cw_snapshot.snapshot.gpu.backend import DriverFeature, GpuLostError, GpuStepFailedError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.nccl.control import KEPT
+from cw_snapshot.snapshot.kernel.process_info import gather
+
+_KEEP = ("--gpu", "--keep-communicators")
+_GRAPH = "--nccl-graph"
+_CYCLES_MIB = 16
+"""GPU memory of a rank that is taken many times. The cycles are the question, and not the copies."""
+_USES_NVLS = re.compile(r"\b[1-9]\d* nvls channels")
+"""In NCCL's log of a new communicator (its init.cc)."""
+
+
+class KeepSteps:
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self._jobs = runner.jobs
+
+    def run(self) -> None:
+        runner = self._runner
+        why, fix = CudaBackend.missing_support(DriverFeature.KEEPING)
+        driver = why and f"{why}: {fix}"
+        nccl = driver or runner.no_nccl
+        gpus = nccl or ("" if runner.gpu_count > 1 else "needs two GPUs")
+        nodes = nccl or ("" if len(runner.options.nodes) > 1 else "needs two nodes in --nodes")
+        rdma = nodes or ("" if rdma_devices() else "needs RDMA devices")
+        why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
+        storage = nccl or (why and f"{why}: {fix}")
+        local = self._local()
+        in_shm = self._local("NCCL_P2P_DISABLE=1")
+        # NCCL sends small sums with its protocol LL, whose buffers may be in host memory.
+        over_rdma = self._on_nodes("rdma", "NCCL_PROTO=Simple")
+        steps: list[tuple[KeepStep, Callable[[Facts], object], str]] = [
+            (KeepStep.EXPORTED, partial(self._import_later, "exported"), driver),
+            (KeepStep.RELEASED, partial(self._import_later, "released"), driver),
+            (KeepStep.PAUSES, partial(self._compare_pauses, local), nccl),
+            (KeepStep.P2P, partial(self._keep_path, local, "via P2P/"), gpus),
+            (KeepStep.SHM, partial(self._keep_path, in_shm, "via SHM/"), gpus),
+            (KeepStep.GRAPH, partial(self._take_and_restore, _with_graph(local)), nccl),
+            (KeepStep.STORAGE, self._with_custom_storage, storage),
+            (KeepStep.CYCLES, self._cycles, nccl),
+            (KeepStep.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), nodes),
+            (
+                KeepStep.NODES_GRAPH,
+                partial(self._take_and_restore, _with_graph(self._on_nodes("tcp"))),
+                nodes,
+            ),
+            (KeepStep.GPU_DIRECT, partial(self._keep_path, over_rdma, "/GDRDMA"), rdma),
+            # The driver is reported to fail in the last three, and a hang costs least here.
+            (KeepStep.MULTICAST, self._multicast, gpus),
+            (KeepStep.HELD, partial(self._live_import, "held"), driver),
+            (KeepStep.MAPPED, partial(self._live_import, "mapped"), driver),
+        ]
+        for step, work, lacks in steps:
+            runner.do(step.value, work, lacks)
+
+    def _command(self, settings: Sequence[str], mib: int = 0) -> list[str]:
+        """The steps read in NCCL's log which way its data goes."""
+        job = [*map(str, JOB), "--mib", str(mib or self._runner.mib // 8), "--nccl", self._runner.nccl]
+        return ["env", "NCCL_DEBUG=INFO", *settings, *job]
+
+    def _local(self, *settings: str, mib: int = 0) -> Training:
+        """Return a job on all GPUs of this machine, or with two ranks on its only one."""
+        count = self._runner.gpu_count
+        command = self._command(settings, mib) + ["--spread"] * (count > 1)
+        return Training("keep", command, max(count, 2), run_options=_KEEP)
+
+    def _on_nodes(self, transport: str, *settings: str) -> Training:
+        # Nodes must reach each other through their NICs, even if NVLink joins them.
+        command = self._command(
+            [*plugin_settings("cwsnap", "cwsnap", transport), "NCCL_MNNVL_ENABLE=0", *settings]
+        )
+        nodes = self._runner.options.nodes
+        return Training("keep", [*command, "--spread"], self._runner.gpu_count, nodes, run_options=_KEEP)
+
+    def _take(self, training: Training, facts: Facts) -> None:
+        """A take that has destroyed the communicators after all proves nothing."""
+        self._jobs.take(training, facts)
+        if facts.get("communicators") != KEPT:
+            why = [one["evidence"] for one in facts["findings"] if one["code"] == "nccl-not-kept"]
+            raise StepFailedError(f"the take has not kept the communicators: {'; '.join(why)}")
+        del facts["result"]
+
+    def _take_and_restore(self, training: Training, facts: Facts) -> None:
+        """The last take shows that what was made anew after the restore can be released too."""
+        self._take(training, facts)
+        self._jobs.restore(training, facts)
+        self._take(training, {})
+
+    def _keep_path(self, training: Training, logged: str, facts: Facts) -> None:
+        """:param logged: what NCCL logs for a connection of the kind in question."""
+        self._jobs.run(training, facts)
+        if logged not in self._jobs.output():
+            raise NotAskedError(f"NCCL makes no connection with `{logged.strip('/')}` here")
+        self._take_and_restore(training, facts)
+
+    def _compare_pauses(self, training: Training, facts: Facts) -> None:
+        recreated: Facts = facts.setdefault("recreated", {})
+        kept: Facts = facts.setdefault("kept", {})
+        self._jobs.take(replace(training, run_options=("--gpu",)), recreated)
+        self._take(training, kept)
+        self._jobs.restore(training, kept)
+        facts["pause_ratio"] = round(kept["pause_seconds"] / recreated["pause_seconds"], 3)
+        facts["result"] = f"{kept['pause_seconds']:.1f} s kept, {recreated['pause_seconds']:.1f} s recreated"
+
+    def _with_custom_storage(self, facts: Facts) -> None:
+        training = replace(_with_graph(self._local()), take_options=("--gpu-custom-storage",))
+        self._take_and_restore(training, facts)
+        if unused := [one for one in facts["findings"] if one["code"] == "gpu-custom-storage"]:
+            raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
+
+    def _cycles(self, facts: Facts) -> None:
+        training = _with_graph(self._local(mib=min(_CYCLES_MIB, self._runner.mib // 8)))
+        facts["pause_seconds"] = []
+        for cycle in range(1, self._runner.options.cycles + 1):
+            facts["cycles"] = cycle
+            with limited(self._runner.options.limit):  # it replaces the step's limit
+                self._jobs.remove_repository()  # or so many snapshots might fill the disk
+                taken: Facts = {}
+                self._take(training, taken)
+                facts["pause_seconds"].append(taken["pause_seconds"])
+                facts["last"] = parts.seen_of(CudaBackend.find(gather(self._jobs.tree())))
+                facts.setdefault("first", facts["last"])
+        grown = facts["last"]["gpu_bytes"] - facts["first"]["gpu_bytes"]
+        if grown > parts.DRIVERS_OWN * training.ranks:
+            raise StepFailedError(f"the job's GPU memory has grown by {grown >> 20} MiB since its first take")
+        facts["result"] = f"{facts['cycles']} takes"
+
+    def _multicast(self, facts: Facts) -> None:
+        """This asks for takes that destroy: NCCL gives its multicast objects up, and makes new ones after the
+        driver's restore. No take needs that today, so a failure is an answer.
+        """
+        # With 2, NCCL asks the driver whether there is multicast.
+        training = replace(self._local("NCCL_NVLS_ENABLE=2", "NCCL_ALGO=NVLS"), run_options=("--gpu",))
+        try:
+            self._jobs.run(training, facts)
+        except StepFailedError as error:
+            raise NotAskedError(f"NCCL can't sum with NVLS here: {error}") from error
+        if not (before := len(_USES_NVLS.findall(self._jobs.output()))):
+            raise NotAskedError("NCCL finds no multicast here")
+        try:
+            self._runner.parts(training, facts, down=True)
+        except (StepFailedError, GpuStepFailedError, GpuLostError) as error:
+            facts["failure"] = [str(error), *getattr(error, "evidence", ())]
+        works = "failure" not in facts and len(_USES_NVLS.findall(self._jobs.output())) > before
+        facts["result"] = (
+            "it works; takes still turn NVLS off" if works else "it fails, so NVLS must stay off"
+        )
+
+    def _with_import(self, state: str) -> tuple[Training, Callable[[], None]]:
+        """Return a job without our library whose shared memory is in this state, and a function that has its
+        second process map that memory, and compare it.
+        """
+        trigger = self._jobs.scratch(f"import-{state}") / "map"
+
+        def map_and_compare() -> None:
+            trigger.touch()
+            while trigger.exists():
+                self._jobs.goes_on(1)
+            self._jobs.goes_on()
+
+        command = self._runner.job("--import-state", state, "--map-at", trigger)
+        return Training(state, command, run_options=()), map_and_compare
+
+    def _import_later(self, state: str, facts: Facts) -> None:
+        training, map_and_compare = self._with_import(state)
+        self._runner.parts(training, facts)
+        del facts["result"]
+        map_and_compare()
+
+    def _live_import(self, state: str, facts: Facts) -> None:
+        """A take releases each import, so an error of the driver is an answer. Only wrong memory fails."""
+        try:
+            self._import_later(state, facts)
+        except (GpuStepFailedError, GpuLostError) as error:
+            facts["driver"] = error.evidence
+            facts["result"] = "the driver fails, as reported"
+        else:
+            facts["result"] = "the driver brings it back, although users report that it can't"
+
+
+def _with_graph(training: Training) -> Training:
+    return replace(training, command=[*training.command, _GRAPH])

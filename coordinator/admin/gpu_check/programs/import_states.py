@@ -1,0 +1,109 @@
+"""GPU memory that two processes share, left in one of the states that a checkpoint may meet.
+
+    import_states.py FD    the importing process, on a unix socket
+
+Signatures are those of cuda.h.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from ctypes import c_uint64
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART, Gpu, call, expect
+from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import (
+    MappedPart,
+    content,
+    create,
+    export,
+    import_handle,
+    reserve,
+)
+
+IMPORT = b"i"
+MAP = b"m"
+RELEASE = b"r"
+COMPARE = b"c"
+DROP = b"d"
+"""The importer closes an exported descriptor without importing it."""
+ORDERS = {
+    "exported": ((DROP,), (IMPORT, MAP)),
+    "released": ((IMPORT, MAP, RELEASE), (IMPORT, MAP)),
+    "held": ((IMPORT,), (MAP,)),
+    "mapped": ((IMPORT, MAP), ()),
+}
+"""For each state, the orders to the importer that lead to it, and those that lead on to a mapped import."""
+MESSAGE_BYTES = 9
+"""An order, and the number of the step."""
+
+
+class ImportState:
+    """The exporting process.
+
+    :param trigger: once this file exists, the importer maps the memory, and compares it at each step. The
+        file is then removed.
+    """
+
+    def __init__(self, gpu: Gpu, state: str, trigger: Path) -> None:
+        self._gpu = gpu
+        self._trigger = trigger
+        self._handle = create(gpu)
+        self._part = MappedPart(gpu, reserve(gpu, PART), self._handle)
+        self._child, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command = [sys.executable, "-I", "-B", __file__, str(theirs.fileno())]
+            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
+        first, self._left = ORDERS[state]
+        for order in first:
+            self._tell(order)
+
+    def step(self, step: int) -> None:
+        self._gpu.write(self._part.address, content(step))
+        call(self._gpu.driver, "cuCtxSynchronize")
+        if self._trigger.exists():
+            for order in self._left:
+                self._tell(order)
+            self._left = ()
+            self._trigger.unlink()
+        if not self._left:
+            self._tell(COMPARE, step)
+
+    def _tell(self, order: bytes, step: int = 0) -> None:
+        exported = [export(self._gpu, self._handle)] if order in (IMPORT, DROP) else []
+        socket.send_fds(self._child, [order + step.to_bytes(8)], exported)
+        for descriptor in exported:
+            os.close(descriptor)
+        expect(self._child.recv(1) == b".", "the process that imports the memory has ended")
+
+
+def obey(parent: socket.socket) -> None:
+    """Each import is mapped at the same address, as after a take that keeps communicators."""
+    gpu = Gpu(0)
+    address = reserve(gpu, PART)
+    handle = c_uint64()
+    parts: list[MappedPart] = []
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(parent, MESSAGE_BYTES, 1)
+        if not message:
+            return
+        order = message[:1]
+        if order == IMPORT:
+            handle = import_handle(gpu, descriptors[0])
+        elif order == MAP:
+            parts.append(MappedPart(gpu, address, handle))
+        elif order == RELEASE:
+            parts.pop().release()
+        elif order == COMPARE:
+            step = int.from_bytes(message[1:])
+            expect(gpu.holds(parts[0].address, content(step)), f"the imported memory is wrong at step {step}")
+        for descriptor in descriptors:
+            os.close(descriptor)
+        parent.sendall(b".")
+
+
+if __name__ == "__main__":
+    obey(socket.socket(fileno=int(sys.argv[1])))

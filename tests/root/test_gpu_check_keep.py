@@ -1,0 +1,86 @@
+"""The check's questions about kept communicators, as far as the stand-in for CUDA can answer them."""
+
+from __future__ import annotations
+
+import pytest
+
+from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, KeepStep, answers
+from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
+from tests.support import real_nccl
+from tests.support.root.gpu_check import check, judged, libraries, machine
+
+__all__ = ["libraries", "machine"]  # fixtures
+
+pytestmark = pytest.mark.root
+
+ON_NODES = {KeepStep.NODES_PAUSES, KeepStep.NODES_GRAPH, KeepStep.GPU_DIRECT}
+
+
+@pytest.fixture
+def new_driver(machine: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    libraries = real_nccl.libraries()[0].parent
+    for name, value in {
+        "LD_LIBRARY_PATH": libraries,
+        "FAKE_CUDA_VERSION": 13030,
+        **real_nccl.VARIABLES,
+    }.items():
+        monkeypatch.setenv(name, str(value))
+
+
+@pytest.mark.slow
+def test_an_older_driver_is_asked_nothing() -> None:
+    skipped = judged(check("--only=keep"), "skipped")
+    assert skipped.keys() == set(KeepStep)
+    assert all("install driver 610" in why for why in skipped.values())
+
+
+def test_each_failed_question_has_its_own_fix() -> None:
+    def fix(*failed: KeepStep) -> str:
+        ((finding,),) = answers(
+            ["keep"], [CheckStep(one.value, "FAILED", group="keep") for one in failed]
+        ).values()
+        return finding.fix
+
+    both = fix(KeepStep.SHM, KeepStep.GPU_DIRECT)
+    assert "NCCL_SHM_DISABLE=1" in both and "NCCL_NET_GDR_LEVEL=LOC" in both
+    assert fix(KeepStep.SHM, KeepStep.CYCLES) == "start jobs without `--keep-communicators`"
+
+
+@real_nccl.needed
+@pytest.mark.slow
+@pytest.mark.usefixtures("new_driver")
+def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
+    steps = check("--only=keep", "--cycles=3", "--limit=60")
+    assert not judged(steps, "FAILED")
+    assert judged(steps, "skipped").keys() == {*ON_NODES, KeepStep.MULTICAST}
+    pauses = steps[KeepStep.PAUSES]["facts"]
+    assert [pauses[way]["communicators"] for way in ("kept", "recreated")] == ["kept", "recreated"]
+    assert len(steps[KeepStep.CYCLES]["facts"]["pause_seconds"]) == 3
+    for live in (KeepStep.HELD, KeepStep.MAPPED):
+        assert steps[live]["facts"]["result"] == "the driver fails, as reported"
+
+
+@real_nccl.needed
+@pytest.mark.slow
+@pytest.mark.usefixtures("new_driver")
+def test_a_take_that_destroys_after_all_does_not_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setenv("NCCL_GRAPH_REGISTER", "1")
+    steps = check("--only=keep", "--cycles=1", "--limit=60")
+    failed = judged(steps, "FAILED")
+    assert failed.keys() == {KeepStep.PAUSES, KeepStep.GRAPH, KeepStep.CYCLES}
+    assert all("NCCL_GRAPH_REGISTER is not 0" in why for why in failed.values())
+    assert steps[KeepStep.P2P]["why"] == "needs two GPUs"
+
+
+@real_nccl.needed
+@pytest.mark.slow
+@pytest.mark.lab
+@pytest.mark.usefixtures("new_driver")
+def test_two_nodes(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    cluster = make_lab(2, 1).cluster_file
+    steps = check("--only=keep", "--cycles=1", "--limit=90", "--nodes", "n1,n2", "--cluster", cluster)
+    assert not judged(steps, "FAILED")
+    assert ON_NODES - judged(steps, "ok").keys() == {KeepStep.GPU_DIRECT}
