@@ -160,8 +160,11 @@ def _translations(
     for tree, before in zip(placed, old, strict=True):
         for socket in before.sockets:
             host, _, port = socket["local"].rpartition(":")
-            if host in tree.own and tree.own[host] != peers[host]:
-                ports.setdefault(host, {})[port] = tree.own[host]
+            # Our net plugin listens on all addresses, and its peers dial it again after the restore.
+            on_all = socket["state"] == "listening" and host in ("0.0.0.0", "::")  # noqa: S104
+            for address in tree.own if on_all else tree.own.keys() & {host}:
+                if tree.own[address] != peers[address]:
+                    ports.setdefault(address, {})[port] = tree.own[address]
     # A connection that the last restore's table redirected still shows the dialled address.
     for address, then in former.items():
         if address not in peers and then in peers:

@@ -200,12 +200,13 @@ class NcclRanks:
         The arguments map old addresses to new ones, like those of an
         :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
         """
-        self.send(
+        statuses = self.send(
             "move",
             [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
             * len(self.pids),
         )
-        for pid in self.pids:
+        # A rank that keeps its communicators resumes its plugin itself, once its imports are back.
+        for pid in (one["pid"] for one in statuses if not one.get("keep", {}).get("released")):
             if plugin_control.request(pid, "quiesce") is not None:
                 plugin_control.request(pid, "resume")  # finds this node's NICs
 

@@ -186,3 +186,12 @@ def test_addresses_parsed_for_each_tree_do_not_depend_on_their_number(trees_a_no
         return parse.call_count / count
 
     assert parsed_for_each(100) == parsed_for_each(10)
+
+
+def test_a_listener_on_all_addresses_follows_its_tree_from_a_shared_node() -> None:
+    together = (tree(1, ("0.0.0.0:4000", "")), tree(1, ("0.0.0.0:5000", "")))
+    table = addresses(place(together, ["n3", "n4"], NODES), 0)
+    assert [table.target_text(f"10.0.0.1:{port}") for port in (4000, 5000)] == [
+        "10.0.0.3:4000",
+        "10.0.0.4:5000",
+    ]
