@@ -6,7 +6,8 @@ add_library(cw_cow MODULE dump/mask_scan.c dump/mask_read.c dump/mask_ranges.c d
   dump_fixes/criu_compat.c dump_fixes/mptcp.c dump_fixes/rlimits.c dump_fixes/tty_queues.c dump/plugin.c
   base/rewind.c dump/shadow.c base/inject.c base/journal.c base/tasks.c base/env.c)
 target_sources(cw_cow PRIVATE base/orphans.c dump_fixes/orphans_dump.c)
-target_sources(cw_cow PRIVATE dump_fixes/unix_peers.c dump_fixes/link_events.c base/nft_tables.c)
+target_sources(cw_cow PRIVATE dump_fixes/unix_peers.c dump_fixes/link_events.c dump_fixes/nccl_zeros.c
+  base/nft_tables.c)
 set_target_properties(cw_cow PROPERTIES PREFIX "")
 install(TARGETS cw_cow LIBRARY DESTINATION cw_snapshot/native/criu-plugins)
 

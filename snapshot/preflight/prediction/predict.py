@@ -61,6 +61,10 @@ _SHARED_COPIES = 1.7
 """The time that a byte of shared memory adds to a pause, relative to writing a byte to a file in memory. criu
 reads it through a mapping of its own and writes it to its images.
 """
+_ZERO_COPIES = 0.3
+"""The time that a zero byte in NCCL's shared memory adds to a pause, relative to writing a byte to a file in
+memory. criu only reads it: 2.4 GB took 0.4 to 0.5 s, where copying took 2.3 s.
+"""
 _CARRIED_COPIES = 1.5
 """The time for a byte that we copy in the pause (files on a tmpfs, private pages of hugetlbfs), relative to
 writing a byte to a file in memory.
@@ -204,6 +208,10 @@ class TreeSize:
     """The number of processes that have GPU memory."""
     arena_gpus: int = 0
     """The number of GPUs whose memory goes to arenas; 0 if it goes into the processes."""
+    nccl_zero_bytes: int = 0
+    """The zeros in NCCL's shared memory, which criu reads during the pause but does not copy. They are not
+    part of `shared_bytes`.
+    """
 
     @property
     def small_pages(self) -> int:
@@ -394,7 +402,8 @@ def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
         page_tables=small,
         huge_pages=huge,
         pinned=pinned,
-        shared=_SHARED_COPIES * pace.byte_seconds * facts.shared_bytes,
+        shared=pace.byte_seconds
+        * (_SHARED_COPIES * facts.shared_bytes + _ZERO_COPIES * facts.nccl_zero_bytes),
         carried=_CARRIED_COPIES * pace.byte_seconds * facts.carried_bytes,
         reserved=kernel * _ENTRY_SECONDS_PER_BYTE * facts.reserved_bytes,
     )

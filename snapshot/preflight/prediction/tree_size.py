@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Mapping, OpenDescriptor, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeGoneError, find
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
+from cw_snapshot.snapshot.preflight.prediction import nccl_zeros
 from cw_snapshot.snapshot.preflight.prediction.predict import ForkSize, TreeSize
 
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
@@ -61,6 +62,7 @@ class _TreeTotals:
     forks: list[ForkSize] = field(default_factory=list)
     sockets: set[int] = field(default_factory=set)
     shared: dict[Identity, int] = field(default_factory=dict)
+    nccl_zero_bytes: int = 0
     carried: dict[Identity, int] = field(default_factory=dict)
     anonymous: dict[int, list[Mapping]] = field(default_factory=dict)
     mapped: dict[int, list[Mapping]] = field(default_factory=dict)
@@ -96,6 +98,7 @@ def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
         private_bytes=round(sums.private_bytes * _unique_share(sums)),
         shared_bytes=sum(size for identity, size in sums.shared.items() if identity not in sums.carried),
         carried_bytes=sum(sums.carried.values()) + sums.hugetlb_bytes,
+        nccl_zero_bytes=sums.nccl_zero_bytes,
         library_bytes=sum(library.size for library in libraries),
         reserved_bytes=sums.reserved_bytes,
         page_table_bytes=sums.page_table_bytes,
@@ -138,8 +141,11 @@ def _add(sums: _TreeTotals, pid: int) -> None:
         # Pinned shared memory is not copied, but VmPin does not separate it from private memory.
         pinned_bytes=min(_bytes(status, "VmPin"), private),
     )
-    for identity, size in _copied_by_criu(pid, descriptors, mappings):
-        sums.shared[identity] = size
+    for link, seen in _copied_by_criu(pid, descriptors, mappings):
+        if (identity := (seen.st_dev, seen.st_ino)) not in sums.shared:
+            zeros = nccl_zeros.zero_bytes(link, seen)
+            sums.shared[identity] = 512 * seen.st_blocks - zeros
+            sums.nccl_zero_bytes += zeros
     found = carried_files.writable_tmpfs_files(pid, descriptors, mappings)
     sums.carried |= {file.identity: file.stored_bytes for file in found}
     hugetlb = sum(m.size for m in mappings if m.private and m.name.startswith("/anon_hugepage"))
@@ -181,27 +187,21 @@ def _huge_bytes(pid: int, anonymous: Sequence[Mapping]) -> int:
 
 def _copied_by_criu(
     pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
-) -> Iterator[tuple[Identity, int]]:
-    """Yield the identity and size of what criu copies in the pause: shared anonymous memory, memfds and
-    deleted files. Sizes exclude holes.
+) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield the link in /proc and the status of what criu copies in the pause: shared anonymous memory,
+    memfds and deleted files.
     """
     base = procfs.PROC / str(pid)
     paths = [base / "map_files" / f"{m.start:x}-{m.end:x}" for m in mappings if not m.private and m.inode] + [
         base / "fd" / str(d.fd) for d in descriptors if d.target.endswith(" (deleted)")
     ]
     for path in paths:
-        if found := _unlinked_file(path):
-            yield found
-
-
-def _unlinked_file(path: Path) -> tuple[Identity, int] | None:
-    try:
-        seen = path.stat()
-    except OSError:  # closed or unmapped meanwhile
-        return None
-    if seen.st_nlink or not stat.S_ISREG(seen.st_mode):
-        return None
-    return (seen.st_dev, seen.st_ino), 512 * seen.st_blocks
+        try:
+            seen = path.stat()
+        except OSError:  # closed or unmapped meanwhile
+            continue
+        if not seen.st_nlink and stat.S_ISREG(seen.st_mode):
+            yield path, seen
 
 
 def _unique_share(sums: _TreeTotals) -> float:

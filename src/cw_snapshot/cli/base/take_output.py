@@ -44,7 +44,8 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
     )
     yield parts.huge_pages, f"{facts.huge_pages} huge pages"
     yield parts.pinned, f"{size_text(facts.pinned_bytes)} pinned memory, copied"
-    yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
+    zeros = f"; {size_text(facts.nccl_zero_bytes)} of NCCL's zeros, read" if facts.nccl_zero_bytes else ""
+    yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied{zeros}"
     yield parts.carried, f"{size_text(facts.carried_bytes)} of files, copied"
     yield (
         parts.pages,
