@@ -50,10 +50,12 @@ def main() -> int:
     with TemporaryDirectory() as name:
         folder = Path(name)
         archive = subprocess.check_output(["git", "-C", _CHECKOUT, "archive", BEFORE_GRAPHS, "native"])
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        old = folder / "old"
+        old.mkdir()
+        subprocess.run(["tar", "-x", "-C", old], input=archive, check=True)
         preloads = {
             "bare": "",
-            "before": _build_library(folder, folder / "before.so"),
+            "before": _build_library(old, old / "before.so"),
             "now": _build_library(_CHECKOUT, folder / "now.so"),
         }
         caller = build_caller(folder)

@@ -31,7 +31,6 @@ CYCLE_SECONDS = 0.5
 @pytest.fixture
 def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
     with nccl_job(engine, monkeypatch) as made:
-        made.engine.environment["NCCL_P2P_DISABLE"] = "1"
         yield made
 
 

@@ -23,6 +23,5 @@ def test_takes_at_random_moments(job: Training, takes: int, restore_every: int) 
     job.use_graph()
     job.run_options += ("--keep-communicators",)
     job.variables["FAKE_CUDA_VERSION"] = "13030"
-    job.variables["NCCL_P2P_DISABLE"] = "1"
     job.disturb(TWO_NODES, world=2, takes=takes, restore_every=restore_every)
     job.assert_undisturbed()

@@ -11,20 +11,20 @@ constexpr int kDeviceUpdatable = 13;   // CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_K
 
 void start_executable(Executable executable, Graph graph, uint64_t flags) {
   Lock lock(process().mutex);
-  const Instantiated made{calls_in(lock, graph), (flags & kDeviceLaunch) != 0};
-  if (made.from_device) refuse(lock, made.calls, kFromDevice);
-  table().exchange(executable, std::make_shared<Instantiated>(made));
+  const Instance made = std::make_shared<Instantiated>(calls_in(lock, graph), flags & kDeviceLaunch);
+  if (made->from_device) refuse(lock, made->calls, kFromDevice);
+  table().exchange(executable, made);
 }
 
 void update_executable(Executable executable, Graph graph) {
   Lock lock(process().mutex);
   const Instance before = instance_of(lock, executable);
-  Instantiated next{calls_in(lock, graph), before->from_device};
-  if (next.from_device) refuse(lock, next.calls, kFromDevice);
+  Calls next = calls_in(lock, graph);
+  if (before->from_device) refuse(lock, next, kFromDevice);
   // It may still hold NCCL's objects of the old calls, for which ncclCommDestroy would wait.
   for (const auto& [counter, repeats] : before->calls)
-    if (!repeats.comm->gone) next.calls.try_emplace(counter, Repeats{repeats.comm, 0});
-  table().exchange(executable, std::make_shared<Instantiated>(next));
+    if (!repeats.comm->gone) next.try_emplace(counter, Repeats{repeats.comm, 0});
+  table().exchange(executable, std::make_shared<Instantiated>(next, before->from_device));
 }
 
 void adopt(Graph parent, Graph child, bool moved) {

@@ -37,14 +37,14 @@ CuResult launch(Driver<Executable, Stream> real, Executable executable, Stream s
 
   Call call(nullptr, Call::counted);
   // NCCL's kernels would use buffers and connections that a failed take has not given back.
-  for (const auto& [counter, repeats] : calls)
-    if (repeats.comm->lost || !repeats.comm->real.get()) return kIllegalState;
+  for (const CommRank* comm : instance->ranks)
+    if (comm->lost || !comm->real.get()) return kIllegalState;
   // Before the launch, which may block until the peers have followed.
-  for (const auto& [counter, repeats] : calls) *counter += repeats.times;
+  for (const auto& [counter, times] : instance->raises) *counter += times;
   if (call.self.state == State::frozen) call.self.changed.notify_all();
   const CuResult failed = call.run([&] { return real(executable, stream); });
   if (failed)
-    for (const auto& [counter, repeats] : calls) *counter -= repeats.times;
+    for (const auto& [counter, times] : instance->raises) *counter -= times;
   return failed;
 }
 

@@ -17,6 +17,14 @@ bool uses_living_rank(const Calls& calls) {
 
 }  // namespace
 
+Instantiated::Instantiated(const Calls& given, bool launched_from_device)
+    : calls(given), from_device(launched_from_device) {
+  for (const auto& [counter, repeats] : calls) {
+    raises.emplace_back(counter, repeats.times);
+    ranks.insert(repeats.comm);
+  }
+}
+
 // Never destroyed: jobs destroy graphs from exit handlers.
 Table& table() {
   if (!the_table) {
@@ -69,7 +77,7 @@ Calls calls_in(Lock& lock, Graph graph) {
 
 Instance instance_of(Lock& lock, Executable executable) {
   if (const Instance known = table().find(executable)) return known;
-  return std::make_shared<Instantiated>(Instantiated{refuse_all(lock, kUnseen)});
+  return std::make_shared<Instantiated>(refuse_all(lock, kUnseen), false);
 }
 
 void start_graph(Graph graph, const Calls& calls) {

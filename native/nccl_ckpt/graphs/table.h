@@ -32,8 +32,13 @@ struct Capture {
 
 // Never changed, only replaced: a launch reads it without a lock.
 struct Instantiated {
+  Instantiated(const Calls&, bool launched_from_device);
+
   Calls calls;
-  bool from_device = false;
+  bool from_device;
+  // The calls again, in the form that is fastest for a launch.
+  std::vector<std::pair<uint64_t*, uint64_t>> raises;
+  std::set<const CommRank*> ranks;
 };
 using Instance = std::shared_ptr<const Instantiated>;
 
