@@ -144,8 +144,8 @@ CuResult on_properties(Driver<void*, MemoryHandle> real, void* properties, Memor
   return wanted() && is_alias(handle) ? ImportCall().with_real(handle, run) : run(handle);
 }
 
-CuResult on_map(Driver<Address, size_t, size_t, MemoryHandle, Flags> real, Address address, size_t size,
-                size_t offset, MemoryHandle handle, Flags flags) {
+CuResult on_map(Driver<Address, size_t, size_t, MemoryHandle, Flags> real, Address address, size_t size, size_t offset,
+                MemoryHandle handle, Flags flags) {
   const auto run = [&](MemoryHandle own) { return sharing::map_memory(real, address, size, offset, own, flags); };
   if (!wanted() || !is_alias(handle)) return run(handle);
   ImportCall call;
@@ -181,8 +181,8 @@ CuResult on_unmap(Driver<Address, size_t> real, Address address, size_t size) {
   return 0;
 }
 
-CuResult on_access(Driver<Address, size_t, const void*, size_t> real, Address address, size_t size,
-                   const void* rights, size_t count) {
+CuResult on_access(Driver<Address, size_t, const void*, size_t> real, Address address, size_t size, const void* rights,
+                   size_t count) {
   const auto run = [&] { return real(address, size, rights, count); };
   if (!touches_import(address, size)) return run();
   ImportCall call;

@@ -17,8 +17,8 @@ CuResult on_import(Driver<MemoryHandle*, void*, int>, MemoryHandle*, void* share
 CuResult on_retain(Driver<MemoryHandle*, void*>, MemoryHandle*, void* address);
 CuResult on_release(Driver<MemoryHandle>, MemoryHandle);
 CuResult on_properties(Driver<void*, MemoryHandle>, void* properties, MemoryHandle);
-CuResult on_map(Driver<Address, size_t, size_t, MemoryHandle, Flags>, Address, size_t size, size_t offset,
-                MemoryHandle, Flags);
+CuResult on_map(Driver<Address, size_t, size_t, MemoryHandle, Flags>, Address, size_t size, size_t offset, MemoryHandle,
+                Flags);
 CuResult on_unmap(Driver<Address, size_t>, Address, size_t size);
 CuResult on_access(Driver<Address, size_t, const void*, size_t>, Address, size_t size, const void* rights,
                    size_t count);

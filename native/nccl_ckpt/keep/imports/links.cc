@@ -31,8 +31,7 @@ void close_in_child() {
 }
 
 bool watch_forks() {
-  static const int failed =
-      pthread_atfork([] { open_mutex.lock(); }, [] { open_mutex.unlock(); }, close_in_child);
+  static const int failed = pthread_atfork([] { open_mutex.lock(); }, [] { open_mutex.unlock(); }, close_in_child);
   return !failed;
 }
 

@@ -15,7 +15,7 @@ constexpr uint64_t kFirstByte = uint64_t{1} << 62;
 }  // namespace
 
 void attach(int fd, Ticket ticket) {
-  struct flock range {};
+  struct flock range{};
   range.l_type = F_RDLCK;
   range.l_whence = SEEK_SET;
   range.l_start = kFirstByte + ticket.exporter;
