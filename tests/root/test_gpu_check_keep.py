@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, KeepStep, answers
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
 from tests.support import real_nccl
+from tests.support.lab.nccl_rdma import connect, without_choice
 from tests.support.root.gpu_check import check, judged, libraries, machine
 
 __all__ = ["libraries", "machine"]  # fixtures
@@ -79,8 +82,14 @@ def test_a_take_that_destroys_after_all_does_not_pass(monkeypatch: pytest.Monkey
 @pytest.mark.lab
 @pytest.mark.usefixtures("new_driver")
 def test_two_nodes(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    cluster = make_lab(2, 1).cluster_file
-    steps = check("--only=keep", "--cycles=1", "--limit=90", "--nodes", "n1,n2", "--cluster", cluster)
-    assert not judged(steps, "FAILED")
-    assert ON_NODES - judged(steps, "ok").keys() == {KeepStep.GPU_DIRECT}
+    lab = make_lab(2, 1)
+    fabric, variables = connect(lab, Path.cwd(), "ib")
+    variables["LD_LIBRARY_PATH"] = f"{real_nccl.libraries()[0].parent}:{variables['LD_LIBRARY_PATH']}"
+    variables = without_choice(variables) | {"CWSNAP_NET_TRANSPORT": "rdma", "CUDA_VISIBLE_DEVICES": "0"}
+    for name, value in (variables | {"FAKE_CUDA_DMABUF": "1", "NCCL_NET_GDR_LEVEL": "SYS"}).items():
+        monkeypatch.setenv(name, value)
+    steps = check(
+        "--only=keep", "--cycles=1", "--limit=90", "--nodes", "n1,n2", "--cluster", lab.cluster_file
+    )
+    assert [steps[name]["why"] for name in ON_NODES] == [""] * 3
+    assert fabric.get("*/*", "writes_imm") and not fabric.violations()

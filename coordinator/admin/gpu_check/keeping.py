@@ -12,7 +12,12 @@ from functools import partial
 
 from cw_snapshot.coordinator.admin.gpu_check import parts
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts, KeepStep
-from cw_snapshot.coordinator.admin.gpu_check.step_runner import JOB, StepRunner, plugin_settings, rdma_devices
+from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
+    JOB,
+    StepRunner,
+    chosen_transport,
+    plugin_settings,
+)
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import NotAskedError, StepFailedError, limited
 from cw_snapshot.snapshot.gpu.backend import DriverFeature, GpuLostError, GpuStepFailedError
@@ -40,7 +45,7 @@ class KeepSteps:
         nccl = driver or runner.no_nccl
         gpus = nccl or ("" if runner.gpu_count > 1 else "needs two GPUs")
         nodes = nccl or ("" if len(runner.options.nodes) > 1 else "needs two nodes in --nodes")
-        rdma = nodes or ("" if rdma_devices() else "needs RDMA devices")
+        rdma = nodes or ("" if chosen_transport() == "rdma" else "needs RDMA")
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         storage = nccl or (why and f"{why}: {fix}")
         local = self._local()

@@ -57,6 +57,11 @@ def rdma_devices() -> list[str]:
     return sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
 
 
+def chosen_transport() -> str:
+    """Return `rdma` if this machine has such devices and `tcp` if not, unless the user has chosen."""
+    return os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if rdma_devices() else "tcp")
+
+
 def plugin_settings(network: str, plugin: str, transport: str) -> list[str]:
     """Return arguments of `env` with which NCCL fails rather than use another network than this one."""
     # By name and folder: not every NCCL takes a path.

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     PROGRAMS,
     SEES_A_GPU,
     StepRunner,
+    chosen_transport,
     plugin_settings,
     printed,
     rdma_devices,
@@ -227,7 +228,7 @@ class DriverSteps:
         """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
         rather than use another. Both jobs start without `--gpu`, which may turn NCCL's InfiniBand off.
         """
-        transport = os.environ.get("CWSNAP_NET_TRANSPORT") or ("rdma" if rdma_devices() else "tcp")
+        transport = chosen_transport()
         nodes = self._options.nodes
         lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
         size = str(min(_SUM_MIB, self._runner.mib // 8))
