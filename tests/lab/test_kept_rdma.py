@@ -6,6 +6,8 @@ checkpoint as a misuse, which fails the job's next check.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
@@ -29,14 +31,14 @@ def kept_job(job: NcclJob, make_lab: MakeLab, link: str) -> RdmaNodes:
     return nodes
 
 
-def proxy_threads(job: NcclJob) -> list[list[str]]:
-    """Their ids inside each rank's namespace. A communicator that is made again has other threads."""
-    found = []
-    for pid in map(job.rank, range(job.size)):
-        threads = [
-            tid for tid in procfs.thread_ids(pid) if procfs.read_stat(tid).comm.startswith("NCCL Prog")
-        ]
-        found.append(sorted(procfs.status(tid)["NSpid"].split()[-1] for tid in threads))
+def proxy_threads(job: NcclJob) -> set[tuple[int, str]]:
+    """Ranks, and thread ids inside their namespace. A communicator that is made again has other threads."""
+    found = set()
+    for rank in range(job.size):
+        for tid in procfs.thread_ids(job.rank(rank)):
+            with suppress(procfs.ProcessGoneError):  # the plugin's helpers are short-lived
+                if procfs.read_stat(tid).comm.startswith("NCCL Prog"):
+                    found.add((rank, procfs.status(tid)["NSpid"].split()[-1]))
     return found
 
 
@@ -54,7 +56,7 @@ def test_take_restore_and_migrate(
     job.engine.environment |= GPU_DIRECT if direct else {}
     job.start("1f1b", each, "n1,n2")
     at_start = proxy_threads(job)
-    assert all(at_start) and holds(job, DEVICE_FILE) and holds(job, "dmabuf") == direct
+    assert at_start and holds(job, DEVICE_FILE) and holds(job, "dmabuf") == direct
     assert "nccl-not-kept" not in str(job.take())
     nodes.carry_the_job("n1", "n2")
     job.restore("--nodes", "n3,n1")

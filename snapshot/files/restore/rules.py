@@ -1,12 +1,13 @@
 """Decides what a restore does with each file of the job. No I/O.
 
 A file must be as it was at the snapshot. Otherwise the restore is refused before any process is created,
-unless the user has chosen what to do with `--files`. There are four exceptions:
+unless the user has chosen what to do with `--files`. There are five exceptions:
 
 - A file that is open for appending keeps what was added since.
 - A missing file is recreated if its bytes are available.
 - A missing log may start empty, and so may an object that the job was storing in a repository.
 - A database's table of readers (such as SQLite's `-shm` file) is put back if no process uses it.
+- NCCL's shared memory is put back: it belongs to communicators that the take has kept.
 
 No value of `--files` lets a job continue on a changed database or half-written file, which would not match
 what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
@@ -14,6 +15,7 @@ what the job has in memory. :mod:`.suggestions` adds to a refusal the values tha
 
 from __future__ import annotations
 
+import re
 import shlex
 import stat
 from dataclasses import dataclass
@@ -25,6 +27,7 @@ from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
 
 _PERMISSIONS = 0o7777
 _EXECUTABLE = 0o111
+_NCCL_MEMORY = re.compile(r"/dev/shm/nccl-[A-Za-z0-9]{6}")
 _KINDS = {
     stat.S_IFDIR: "a directory",
     stat.S_IFIFO: "a FIFO",
@@ -260,6 +263,9 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
 def _decide_changed(
     record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind, why: str
 ) -> FileDecision:
+    # A job that is killed leaves it behind. With any other content, NCCL would repeat or skip transfers.
+    if record.mapped and _NCCL_MEMORY.fullmatch(record.path):
+        return _decide_rewind(record, now, kind, f"{why}; it is NCCL's shared memory")
     if kind is FileKind.LOCK_TABLE and record.carried:
         if now.in_use:  # a new file would hide these readers from writers, and the old one lacks the job's
             return FileDecision(

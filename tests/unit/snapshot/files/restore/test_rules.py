@@ -169,3 +169,10 @@ def test_kinds(kind: FileKind, paths: str) -> None:
         assert kind_of(record, paths=paths.split(), outputs={"/a/out", "/a/out.tar"}, sqlite=False) is kind, (
             path
         )
+
+
+@pytest.mark.parametrize("policy", [FilePolicy.REFUSE, FilePolicy.KEEP, FilePolicy.REWIND])
+def test_nccls_shared_memory_is_always_put_back(policy: FilePolicy) -> None:
+    record = replace(CARRIED, path="/dev/shm/nccl-GYfaPo", flags=2)
+    assert decide(record, OVERWRITTEN, policy).act is FileAction.REWRITE
+    assert decide(replace(record, carried=MAPPED.carried), OVERWRITTEN, policy).act is FileAction.REFUSE
