@@ -75,7 +75,7 @@ def imports(rank: Rank) -> int:
 
 
 def obstacle(rank: Rank) -> str:
-    return rank.tell()["keep"]["obstacle"]
+    return str(rank.tell()["keep"]["obstacle"])
 
 
 def release(ranks: list[Rank], up_ms: int = LONG_MS) -> list[str]:
